@@ -73,7 +73,8 @@ class Profile(Struct, frozen=True):
     judge: Callable[[Stock, PlacementRequest], Parts]
     """The parts that change with each booking on a node; of one node or many, each by itself."""
     own: int
-    """Weight of the decider's own arcs: less than that of a taint.  It is not shown."""
+    """Weight of the decider's own arcs: less than that of a taint.  It is not shown.  Where job-spread counts, it is
+    less than a second attempt costs, and only for nodes that have none of the job."""
     live: Callable[[Any, Any, Any], Any] | None = None
     """What `judge` comes to but for `rest`: from both of `scores.free`, and what the request takes of the second; for
     all nodes, or in plain numbers for one.  None: nodes have to be judged."""

@@ -34,8 +34,6 @@ KINDS_MAX: Final = 512
 """Rows kept; beyond, the one asked for longest ago is dropped and would be worked out anew."""
 _NEVER: Final = -CHANGES_KEPT - 1
 """Position of a row that was never worked out: further back than any log reaches."""
-_MANY: Final = 64
-"""Attempts of a job on more nodes than that are laid over a row at once."""
 _FEW: Final = 16
 """So many changed nodes are worked out one by one; for more the whole row costs less."""
 TOGETHER_MAX: Final = 64
@@ -48,8 +46,8 @@ class _Ground(Struct, frozen=True):
     admits: Flags
     worth: Int32s
     """The parts of the total that no booking changes."""
-    own: int
-    """What nodes on the decider's own arcs were given for that."""
+    own: Int32s
+    """What each node was given for being on the decider's own arcs."""
     preferred: int
     """Kinds of preferences in `worth`."""
 
@@ -244,7 +242,7 @@ def _ground(world: World, request: PlacementRequest) -> _Ground:
     for values in preferred.values():
         worth = worth + profiles.PREFERENCE_WEIGHT * values
     everywhere = between.prefers(request.rules) or (profile.packs and world.node_count <= TOGETHER_MAX)
-    own = 0 if everywhere or world.own is None else profile.own * scores.UNIT
-    if world.own is not None:
-        worth = worth + own * world.own
-    return _Ground(admits, worth.astype(np.int32), own, len(preferred))
+    own = np.zeros(len(world), dtype=np.int32)
+    if world.own is not None and not everywhere:
+        own[world.own] = profile.own * scores.UNIT
+    return _Ground(admits, (worth + own).astype(np.int32), own, len(preferred))

@@ -174,9 +174,9 @@ class Turn:
     def score(self, slot: int) -> int:
         """The score of a node that fits, 0..`scores.UNIT`; to be asked before it is booked."""
         row = self._kind.row if self._row is None else self._row
-        total, own = row.item(slot), self._table.world.own
-        if own is not None and own[slot]:
-            total -= self._kind.ground.own
+        total = row.item(slot)
+        if self._is_alone(slot):
+            total -= self._kind.ground.own.item(slot)
         return total // self._kind.profile.divisor(self._preferred)
 
     def book(self, booking: Booking) -> None:
@@ -190,7 +190,7 @@ class Turn:
         if self._request.ports or total < LEAST:
             total = NO_FIT
         elif self._spreads:
-            total -= scores.crowded_of(self._request.peers.get(slot, 0) + table.ledger.peers(self._job)[slot])
+            total -= self._taken(slot, self._request.peers.get(slot, 0) + table.ledger.peers(self._job)[slot])
         row[slot] = total
 
     def _seen(self) -> Int32s:
@@ -210,15 +210,24 @@ class Turn:
         if not self._spreads or (not peers and not assumed):
             return row
         if isinstance(peers, Counts) and len(peers) > _MANY:
-            row = row - peers.dense(len(row), scores.crowded_of)
+            crowded = peers.dense(len(row), scores.crowded_of)
+            row = row - crowded
+            row -= np.minimum(crowded, self._kind.ground.own)  # one attempt takes more than own arcs give
         else:
             row = row.copy()
             for slot, count in peers.items():
-                row[slot] -= scores.crowded_of(count)
+                row[slot] = row.item(slot) - self._taken(slot, count)
         for slot, count in assumed.items():
             before = peers.get(slot, 0)
-            row[slot] += scores.crowded_of(before) - scores.crowded_of(before + count)
+            row[slot] = row.item(slot) + self._taken(slot, before) - self._taken(slot, before + count)
         return row
+
+    def _taken(self, slot: int, peers: int) -> int:
+        """What so many attempts of the job take from a node: job-spread, and that it is on the decider's own arcs.
+
+        Each further attempt costs less than the one before, so own arcs would otherwise draw all but one a node.
+        """
+        return scores.crowded_of(peers) + self._kind.ground.own.item(slot) if peers else 0
 
     def _on_gpus(self, row: Int32s) -> Int32s:
         """A row for what needs GPUs."""

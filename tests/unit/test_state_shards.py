@@ -168,3 +168,16 @@ def test_a_node_that_joins_later_has_its_owner_at_once(world: Sharded) -> None:
     assert seen is not None
     assert len(seen) == 13
     assert seen[12]
+
+
+@pytest.mark.parametrize("owner", ALL)
+@pytest.mark.parametrize(("nodes", "each", "limit"), [(3, 2, 256), (3, 16, 16), (12, 5, 7), (100, 3, 48)])
+def test_a_job_spreads_evenly_over_like_nodes_whoever_owns_them(owner: str, nodes: int, each: int, limit: int) -> None:
+    world = Sharded(*(f"a{number}" for number in range(1, nodes + 1)))
+    world.own(*ALL)
+    world.submit(job(replicas=nodes * each, cpu_millicores=50))
+    where = Counter[str]()
+    while placements := draft(world.state, world.now_ms, owner=owner, limit=limit).placements:
+        assert not world.plan_at(1, *placements)
+        where.update(placement.node for placement in placements)
+    assert list(where.values()) == [each] * nodes
