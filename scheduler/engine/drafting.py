@@ -20,7 +20,7 @@ from scheduler.engine.aside import CAUSES, LINE_MAX, Cause
 from scheduler.engine.flights import Flight, Key, request_for
 from scheduler.engine.groups import Sieve
 from scheduler.engine.ledger import Booking
-from scheduler.engine.making_room import Made, make_room
+from scheduler.engine.making_room import Made, lacks_room, make_room
 from scheduler.engine.order import Accounts, turns
 from scheduler.engine.profiles import BUILT_IN, name_of
 from scheduler.engine.second_look import SecondLook
@@ -359,11 +359,17 @@ class Drafting:
     def _give_up(self, job: JobRecord, request: PlacementRequest) -> None:
         self.blocked[job.id] = None
         # What is less important and in flight may be displaced as soon as it is placed, which makes no room by itself.
-        plain = self.table.is_plain(request) and job.spec.priority <= self._least_aloft
+        plain = job.spec.priority <= self._least_aloft and self._waits_for_room(job, request)
         if self._regime is not None:
             self._make_way(job, "full" if plain else "held")
             return
         self._drafter.stuck[job.id] = Stuck(job.version, plain, self._mark(plain=plain))
+
+    def _waits_for_room(self, job: JobRecord, request: PlacementRequest) -> bool:
+        """Whether nothing but more room on a node can help, whatever rules between workloads come to say."""
+        if request.ports or request.gpu_thousandths:
+            return False
+        return not self.table.is_ruled(request) or lacks_room(self._state, self.table, job.spec.priority, request)
 
     def _mark(self, *, plain: bool) -> tuple[int, int]:
         return self.table.hope(plain=plain), self._state.books.jobs.eased

@@ -187,6 +187,14 @@ def make_room(
     return Made(best.slot, closer.leaving(best), 1)
 
 
+def lacks_room(state: State, table: Table, priority: int, request: PlacementRequest) -> bool:
+    """Whether no node that admits the request has its amounts, even without all less important work."""
+    ledger, admits = table.ledger, _open(table, request)
+    levels = list(state.books.nodes.levels.below(priority, len(admits)))
+    freed = levels[-1][1] if levels else np.zeros(len(ledger.left), dtype=np.int64)
+    return not np.count_nonzero(_with_room(admits, ledger.left, freed, table.kind(request).need))
+
+
 class _Closer:
     """Attempts on the nodes that are looked at, one after the other."""
 
@@ -357,8 +365,10 @@ def _worth_a_look(
 
 def _kept_out(state: State, table: Table, priority: int, request: PlacementRequest, held: Held | None) -> list[int]:
     """Nodes from which rules between workloads keep the request, but would not without their less important work."""
-    admits = _open(table, request)
     sieves = [sieve for sieves in filters.between_workloads(table.world, request) for sieve in sieves]
+    if not sieves:
+        return []
+    admits = _open(table, request)
     admits &= ~passing(sieves, len(admits))
     levels = list(state.books.nodes.levels.below(priority, len(admits))) if np.count_nonzero(admits) else []
     if not levels:
@@ -393,7 +403,8 @@ def passing_without(jobs: JobTable, sieve: Sieve, priority: int, held: Held | No
 def _open(table: Table, request: PlacementRequest) -> Flags:
     """Nodes that admit the request for what they are, whoever has their room."""
     admits = (table.kind(request).worth > LEAST) & (table.ledger.free > LEAST)
-    admits[[slot for port, slot in table.ledger.ports if port in request.ports]] = False
+    if request.ports:
+        admits[[slot for port, slot in table.ledger.ports if port in request.ports]] = False
     return admits
 
 

@@ -233,7 +233,7 @@ class Turn:
         """A row for what needs GPUs."""
         world = replace(self._table.world, gpus=self._table.ledger.gpus())
         row = np.where(filters.gpu_free(world, self._request.gpu_thousandths), row, np.int32(NO_FIT))
-        return self._with(profiles.packing(world, self._request), row)
+        return self._with(profiles.packing(world, self._request), row) if row.item(row.argmax()) > LEAST else row
 
     def _around(self, row: Int32s) -> Int32s:
         """A row under the rules between workloads."""

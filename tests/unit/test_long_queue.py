@@ -16,7 +16,7 @@ from scheduler.engine.aside import LINE_MAX, Aside
 from scheduler.engine.turn import Turn
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules
 from scheduler.placing import Placing
-from tests.support.scheduler_world import GIB, World, job
+from tests.support.scheduler_world import BAD, GIB, World, job
 
 APART = Rules(neighbours=Neighbours(apart=(NeighbourTerm("zone", LabelSelector({"skerry/job": "web"})),)))
 
@@ -206,3 +206,25 @@ def test_in_a_long_queue_nobody_asks_whose_each_job_is_with_every_entry() -> Non
     world.submit(job("y"))
     with patch.object(placing_module, "LINE_MAX", 1), patch.object(placing, "takes", side_effect=AssertionError):
         placing.applied(world.state.index)
+
+
+def test_who_lacks_room_is_not_tried_again_for_each_placement_though_some_job_has_rules() -> None:
+    world = World("a1")
+    drafter = Drafter(world.state)
+
+    def placed() -> list[str]:
+        placements = drafter.draft(world.now_ms).placements
+        if placements:
+            world.plan(*placements)
+        return [each.allocation for each in placements]
+
+    world.submit(job("web", cpu_millicores=3000, rules=APART))
+    assert placed() == ["default/web.0"]
+    world.submit(job("large", cpu_millicores=2000))
+    assert placed() == []
+    tried = drafter.stuck["default/large"]
+    world.submit(job("small"))
+    assert (placed(), placed()) == (["default/small.0"], [])
+    assert drafter.stuck["default/large"] is tried
+    world.ends("default/web.0", BAD)
+    assert placed() == ["default/large.0"]
