@@ -43,6 +43,10 @@ KNOBS: Final = (
     # Production keeps what has finished for an hour, longer than any of these clusters lives.
     Knob("scheduler.state.collecting", "FINISHED_KEPT_MS", (1_000, 5_000)),
     Knob("scheduler.collector", "LOOK_S", (1.0,), always=True),
+    # Simulated election timeouts are 5 to 16 times production's; in most seeds these pauses grow with them, by less.
+    Knob("cluster.links", "DELAY_MAX_MS", (150, 400, 600, 750), always=True),
+    Knob("scheduler.shards", "LOOK_S", (0.1, 0.25, 0.25, 0.25), always=True),
+    Knob("scheduler.roller", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
 )
 TURNED: Final = 0.3
 """Share of seeds in which a knob is turned, each by itself."""
