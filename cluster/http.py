@@ -302,7 +302,7 @@ def _query(request: Request, query: type[Struct] | None) -> Any:
         if name in given:
             raise BadRequest(f"query parameter {name[:64]!r} is given twice", hint="give it once", path=f"?{name[:64]}")
         given[name] = value
-    known = {field.encode_name for field in msgspec.structs.fields(query)} if query is not None else set()
+    known = query.__struct_encode_fields__ if query is not None else ()
     for name in given:
         if name not in known:
             hint = f"known here: {', '.join(sorted(known)) or 'none'}"

@@ -76,14 +76,14 @@ def recent_changes(history: Sequence[Assigned], now_ms: int) -> list[Change]:
     ]
 
 
-@lru_cache(maxsize=HISTORY_MAX)
+@lru_cache
 def arcs_in_both(first: Change, second: Change) -> bool:
     """Whether some arc moves in both changes; asked again and again while a move waits, worked out once."""
     ends = _ends([*first, *second])
     return bool((_moves(*first, ends) & _moves(*second, ends)).any())
 
 
-@lru_cache(maxsize=HISTORY_MAX)
+@lru_cache
 def moved_share(before: tuple[str, ...], after: tuple[str, ...]) -> float:
     """How much of the ring changes its owner, 0..1."""
     ends = _ends([before, after])

@@ -42,6 +42,8 @@ class SimLoop(asyncio.BaseEventLoop):
         dice: for `policy`.
     """
 
+    __slots__ = ("_push", "_sequence", "_stopping", "_timers", "_timers_max", "now")  # read in every step
+
     _stopping: bool
 
     def __init__(self, policy: Policy = "fifo", dice: Random | None = None) -> None:

@@ -41,7 +41,9 @@ class RandomOrder:
         """Take the next."""
         place = int(self._random() * len(ready))
         if ready[place].task is None:
-            place = next(at for at, handle in enumerate(ready) if handle.task is None)
+            drawn, place = place, 0
+            while place < drawn and ready[place].task is not None:
+                place += 1
         return _taken(ready, place)
 
 

@@ -7,6 +7,7 @@ Must not know: what a handler does.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -252,10 +253,10 @@ def make_api(
 ) -> Api:
     """What answers on the API port."""
     http = config.http
-    seconds = metrics.histogram("api_seconds", "API calls", ("method", "path", "status"))
+    seconds = cache(metrics.histogram("api_seconds", "API calls", ("method", "path", "status")).labels)
 
     def observe(method: str, path: str, status: int, took_s: float) -> None:
-        seconds.labels(method, path, str(status)).observe(took_s)
+        seconds(method, path, status).observe(took_s)
 
     return Api(
         routes(services, events, metrics, TraceFiles(Path(config.trace.dir) if config.trace.dir else None)),

@@ -184,6 +184,10 @@ class AttemptTable:
 
     def drop_many(self, newest: Int64s) -> None:
         """`drop` for many chains at once."""
+        if len(newest) <= 1:  # rows are freed in the same order either way, and arrays cost more
+            for row in newest.tolist():
+                self.drop(row)
+            return
         rows, chains = newest, [newest]
         while len(rows):
             rows = self._previous.gather(rows) - 1

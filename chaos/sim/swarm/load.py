@@ -331,15 +331,17 @@ def _overcommit(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 def _choose_nodes(profile: Profile, calls: list[Call]) -> None:
     """Let some jobs go to other pools, by another profile, or to a device; each alike, whatever becomes of it."""
     pools = ["all", *dict.fromkeys(node.pool for node in profile.nodes if node.pool != "default")]
+    has_devices = any(node.gpus for node in profile.nodes)
     for call in calls:
+        if not call.job:
+            continue
         chosen = stream(profile.seed, f"pool of {call.target}").randrange(100) // POOL_PERCENT
-        if call.job and chosen < len(pools):
+        if chosen < len(pools):
             call.job["pool"] = pools[chosen]
         wanted = stream(profile.seed, f"profile of {call.target}").randrange(100)
-        if call.job and wanted < len(SCHEDULERS):
+        if wanted < len(SCHEDULERS):
             call.job["schedulerName"] = SCHEDULERS[wanted]
-        device = stream(profile.seed, f"device of {call.target}").choice(DEVICES)
-        if call.job and device and any(node.gpus for node in profile.nodes):
+        if has_devices and (device := stream(profile.seed, f"device of {call.target}").choice(DEVICES)):
             asked = call.job["resources"]["requests"]
             call.job["resources"] = {"requests": asked | dict([device])}
 
