@@ -65,13 +65,13 @@ class UsualWork:
     def usable(self, nodes: Nodes) -> Int64s:
         """Idle GPU that could be used, by node: thousandths · tasks."""
         row = self._row(nodes.cpu, nodes.model)
-        whole = np.count_nonzero(nodes.gpus == WHOLE, axis=1)
-        each: Int64s = self._each(row, nodes.gpus).sum(axis=1)
+        whole = gpus.by_node(nodes.gpus == WHOLE)
+        each = gpus.by_node(self._each(row, nodes.gpus))
         return each + self._together(row, whole)
 
     def fragmented(self, nodes: Nodes) -> Int64s:
         """Idle GPU that could not be used, by node: thousandths · tasks."""
-        idle: Int64s = nodes.gpus.sum(axis=1)
+        idle = gpus.by_node(nodes.gpus)
         return idle * self.tasks - self.usable(nodes)
 
     def spoiled(self, nodes: Nodes, cpu: int, thousandths: int, step: int) -> Int64s:

@@ -97,10 +97,16 @@ def asked(thousandths: int) -> tuple[int, int]:
     return (thousandths // WHOLE, WHOLE) if thousandths >= WHOLE else (int(thousandths > 0), thousandths)
 
 
+def by_node(of_devices: Int64s | Flags) -> Int64s:
+    """Sums of (nodes, devices) over the devices; `sum` takes three times as long along so short an axis."""
+    sums: Int64s = np.einsum("ij->i", of_devices, dtype=np.int64)
+    return sums
+
+
 def room(free: Int64s, thousandths: int) -> Flags:
     """The nodes of (nodes, devices) `free` that have so much left."""
     gpus, share = asked(thousandths)
-    enough: Flags = np.count_nonzero(free >= max(share, 1), axis=1) >= gpus
+    enough: Flags = by_node(free >= max(share, 1)) >= gpus
     return enough
 
 
@@ -114,7 +120,8 @@ def missing(free: Int64s, thousandths: int) -> Int64s:
 
 def has(free: Int64s, thousandths: int) -> bool:
     """`room` for the devices of one node."""
-    return bool(room(free[None], thousandths)[0])
+    gpus, share = asked(thousandths)
+    return int(np.count_nonzero(free >= max(share, 1))) >= gpus
 
 
 def times(free: Int64s, thousandths: int, most: int) -> int:
@@ -165,7 +172,7 @@ def left_after(free: Int64s, thousandths: int) -> Int64s:
 
 def fullness(free: Int64s, unit: int) -> Int64s:
     """How few of the GPUs of a node are left, next to the node with the most: 0..unit."""
-    left: Int64s = np.maximum(free, 0).sum(axis=1)
+    left = by_node(np.maximum(free, 0))
     return unit - left * unit // max(int(left.max(initial=0)), 1)
 
 

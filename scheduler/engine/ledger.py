@@ -102,7 +102,8 @@ class Ledger:
         for booking in self._on_gpus.values():
             self._take_gpus(self._gpus_left, booking)
         if self._gpus_shown is not None:
-            self.log.note_all(np.flatnonzero((self._gpus_left != self._gpus_shown).any(axis=1)).tolist())
+            slots = np.flatnonzero(self._gpus_left != self._gpus_shown) // _devices(self._gpus)
+            self.log.note_all(list(dict.fromkeys(slots.tolist())))
         self._gpus_shown = self._gpus_left
         return self._gpus_left
 
