@@ -24,7 +24,8 @@ from scheduler.placer import Key, Log, Placer
 from scheduler.presence import Presence
 from scheduler.proposals import Applied, Consensus
 from scheduler.roster import Roster
-from scheduler.state import State
+from scheduler.state import PlanResult, State
+from scheduler.tally import Tally
 
 READY_S = 5.0
 RETRY_S = 0.1
@@ -114,6 +115,9 @@ class Placing:
         self._consensus = consensus
         self._door = door
         self._state = state
+        self._now_s = now_s
+        self._wall_ms = wall_ms
+        self.tally = Tally()
         self._live: tuple[str, ...] | None = None
         self._fresh = False
         self._turned = asyncio.Event()
@@ -191,6 +195,20 @@ class Placing:
             await self._turned.wait()
 
     async def _propose(self, plan: Plan, timeout_s: float) -> Applied:
+        """Commit a plan, and count what became of it."""
+        began_s = self._now_s()
+        try:
+            applied = await self._commit(plan, timeout_s)
+        except SkerryError:
+            self.tally.failed(plan)
+            raise
+        now_ms = self._wall_ms()
+        self.tally.plans.observe(self._now_s() - began_s, now_ms / 1000)
+        if isinstance(applied.result, PlanResult):
+            self.tally.applied(self._state.books, plan, applied.result, now_ms)
+        return applied
+
+    async def _commit(self, plan: Plan, timeout_s: float) -> Applied:
         """Commit a plan and apply it here too: before that, its allocations would seem to wait still."""
         applied = await self._door.propose(plan, timeout_s=timeout_s)
         try:

@@ -99,6 +99,8 @@ class JobRecord(Struct, eq=False, gc=False):
     shape_version: int = 0
     """Version since which attempts are of the present shape (anything but the number of replicas)."""
     submitted_index: int = 0
+    submitted_ms: int = 0
+    """When that was, Unix milliseconds.  For metrics alone: no snapshot has it, so it is 0 after one was read."""
     standing: Standing = Standing()
     stopped: bool = False
     requests: dict[str, Request] = {}
