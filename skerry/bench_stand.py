@@ -11,15 +11,19 @@ import json
 import os
 import secrets
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
 import aiohttp
+import msgspec
+from prometheus_client.parser import text_string_to_metric_families
 
 from skerry.bench_cluster import free_addresses
 from skerry.bench_machine import cpu_s
+from skerry.bench_watched import Reading
 
 REPLICAS = ("n1", "n2", "n3")
 PATIENCE_S = 60.0
@@ -34,13 +38,15 @@ class Stand:
         directory: for data and what the processes say.
         owners: how many replicas place.
         nodes: how many nodes hold a session.
+        steps: whether the replicas time each step of their event loops, which slows them a little.
     """
 
-    def __init__(self, directory: Path, *, owners: int, nodes: int) -> None:
+    def __init__(self, directory: Path, *, owners: int, nodes: int, steps: bool = False) -> None:
         addresses = free_addresses(2 * len(REPLICAS))
         self._directory = directory
         self._owners = owners
         self._nodes = nodes
+        self._flags = ("--steps",) if steps else ()
         self._links = dict(zip(REPLICAS, addresses, strict=False))
         self._token = secrets.token_hex(16)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -53,7 +59,9 @@ class Stand:
         self._directory.mkdir(parents=True, exist_ok=True)
         try:
             for name in REPLICAS:
-                await self._start(name, "skerry.bench_watched", str(self._readings(name)), env=self._settings(name))
+                await self._start(
+                    name, "skerry.bench_watched", str(self._readings(name)), *self._flags, env=self._settings(name)
+                )
             await self.until(self._is_whole)
             nodes = {"replicas": list(self._links.values()), "token": self._token, "nodes": self._nodes}
             await self._start("nodes", "skerry.bench_nodes", json.dumps(nodes))
@@ -104,10 +112,20 @@ class Stand:
         """Processor seconds that each process has used."""
         return {name: cpu_s([process.pid]) for name, process in self._processes.items()}
 
-    def held_ms(self, name: str, since_s: float, until_s: float) -> list[float]:
-        """How long the event loop of a replica was held, each time something fell due between two monotonic times."""
-        lines = map(json.loads, self._readings(name).read_text(encoding="ascii").splitlines())
-        return [held for line in lines if since_s <= line["t"] <= until_s for held in line["held_ms"]]
+    def readings(self, name: str, since_s: float, until_s: float) -> list[Reading]:
+        """How long the event loop of a replica was held between two monotonic times."""
+        *lines, _unfinished = self._readings(name).read_bytes().split(b"\n")
+        readings = (msgspec.json.decode(line, type=Reading) for line in lines)
+        return [reading for reading in readings if since_s <= reading.at_s <= until_s]
+
+    async def outcomes(self) -> Counter[str]:
+        """The placements that all replicas have proposed, by outcome, as their metrics say."""
+        found = Counter[str]()
+        for url in self.apis.values():
+            async with self.http.get(url + "/metrics") as answer:
+                families = {each.name: each for each in text_string_to_metric_families(await answer.text())}
+            found.update({each.labels["outcome"]: int(each.value) for each in families["skerry_placements"].samples})
+        return found
 
     def _said(self, name: str) -> str:
         """Why a process ended, as far as it said."""
@@ -130,11 +148,11 @@ class Stand:
             "SKERRY_LOG_LEVEL": "warning",
         }
 
-    async def _start(self, name: str, module: str, argument: str, *, env: dict[str, str] | None = None) -> None:
+    async def _start(self, name: str, module: str, *arguments: str, env: dict[str, str] | None = None) -> None:
         others = {key: value for key, value in os.environ.items() if not key.startswith("SKERRY_")}
         with open(self._directory / f"{name}.log", "ab") as log:  # noqa: ASYNC230  opened once, written by the child
             self._processes[name] = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", module, argument),
+                *(sys.executable, "-m", module, *arguments),
                 env=others | (env or {}),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE if env is None else log,

@@ -4,13 +4,14 @@ Owns: the loads, their figures and the table.  Must not know: how the processes 
 
 Jobs have 1 to 50 allocations.  A closed load keeps so many jobs waiting to be placed; an open one submits at a rate,
 whatever becomes of it, and counts from the moment a job was due.  A placement counts when the leader has applied its
-entry, as its event stream says.  In the last load the leader is killed: what was acknowledged has to be placed.
+entry, as its event stream says.  In one load the leader is killed: what was acknowledged has to be placed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import pairwise
@@ -26,6 +27,7 @@ from msgspec import Struct
 
 from skerry.bench_machine import Foreign, machine
 from skerry.bench_stand import REPLICAS, Stand
+from skerry.bench_watched import Reading
 
 SIZE_MAX: Final = 50
 SIZE_MEAN: Final = (1 + SIZE_MAX) / 2
@@ -180,10 +182,10 @@ _JOB: Final = {
 async def run_bench(
     *, owners: list[int], seconds: float, per_s: float, callers: int, nodes: int, stuck: int, say: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Measure with each number of owners in turn, and once with a leader killed.
+    """Measure with each number of owners in turn, once with a leader killed, and once with every step timed.
 
     Args:
-        owners: how many replicas place; the last number is also that of the load with the kill.
+        owners: how many replicas place; the last number is also that of the last two loads.
         seconds: length of one load.
         per_s: placements a second that the open loads offer.
         callers: jobs that the closed load keeps waiting.
@@ -201,6 +203,9 @@ async def run_bench(
     say(f"{per_s:g} placements a second, and the leader is killed")
     async with _stand(owners[-1], nodes, stuck) as stand:
         killed = await _killed(stand, per_s, seconds)
+    say(f"{callers} jobs waiting, and every step of the event loops is timed")
+    async with _stand(owners[-1], nodes, stuck, steps=True) as stand:
+        timed = await _measured(stand, "closed", lambda driver: driver.press(callers, WARM_S + seconds), seconds)
     environment = {
         **machine(),
         "nodes": nodes,
@@ -209,13 +214,13 @@ async def run_bench(
         "offered_per_s": per_s,
         "callers": callers,
     }
-    return {"environment": environment, "owners": shards, "leader_killed": killed}
+    return {"environment": environment, "owners": shards, "leader_killed": killed, "steps_timed": timed}
 
 
 @asynccontextmanager
-async def _stand(owners: int, nodes: int, stuck: int) -> AsyncIterator[Stand]:
+async def _stand(owners: int, nodes: int, stuck: int, *, steps: bool = False) -> AsyncIterator[Stand]:
     with TemporaryDirectory(prefix="skerry-bench-") as place:
-        async with Stand(Path(place), owners=owners, nodes=nodes) as stand:
+        async with Stand(Path(place), owners=owners, nodes=nodes, steps=steps) as stand:
             await Driver(stand, "stuck").clog(stuck)
             yield stand
 
@@ -223,8 +228,9 @@ async def _stand(owners: int, nodes: int, stuck: int) -> AsyncIterator[Stand]:
 async def _measured(
     stand: Stand, name: str, load: Callable[[Driver], Awaitable[None]], seconds: float
 ) -> dict[str, Any]:
-    """One load, of which the first `WARM_S` count for processor time alone."""
+    """One load, of which the first `WARM_S` count for processor time, conflicts and refusals alone."""
     leader, driver = await stand.leader(), Driver(stand, name)
+    before = await stand.outcomes()
     async with driver.following(leader):
         foreign, used, began_s = Foreign(stand.pids), stand.cpu_s(), time.monotonic() + WARM_S
         await load(driver)
@@ -232,7 +238,8 @@ async def _measured(
     placed = sum(len(job.placed_s) for job in driver.jobs.values())
     return {
         **_figures(list(driver.jobs.values()), began_s, seconds),
-        **_held([stand.held_ms(name, began_s, began_s + seconds) for name in REPLICAS]),
+        **_conflicts(await stand.outcomes() - before),
+        **_held([stand.readings(name, began_s, began_s + seconds) for name in REPLICAS]),
         "cpu_ms_per_placement": {
             {leader: "leader"}.get(name, name): round(1e3 * (now - used[name]) / placed, 3)
             for name, now in spent.items()
@@ -254,11 +261,31 @@ def _figures(jobs: Sequence[Submitted], began_s: float, seconds: float) -> dict[
     }
 
 
-def _held(readings: Sequence[Sequence[float]]) -> dict[str, float]:
-    """Of the replica whose event loop was held longest."""
+def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
+    """Of the placements proposed: those that could not be made as decided, and those that no spare saved."""
+    proposed = max(1, outcomes.total())
     return {
-        "loop_held_p99_ms": max(round(float(np.quantile(held, 0.99)), 2) for held in readings if held),
-        "loop_held_max_ms": max(max(held) for held in readings if held),
+        "conflict_share": (outcomes["spare"] + outcomes["refused"]) / proposed,
+        "refused_share": outcomes["refused"] / proposed,
+    }
+
+
+def _held(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
+    """Each figure of the replica where it is worst; those of steps where they were timed."""
+    replicas = [readings for readings in replicas if readings]
+    found = _tail("timer_late", [[late for each in readings for late in each.late_ms] for readings in replicas])
+    steps_ms = [[took / 1e6 for each in readings for took in each.steps_ns] for readings in replicas]
+    if all(steps_ms):
+        used_ms = [1e3 * sum(each.used_s for each in readings) for readings in replicas]
+        found |= _tail("step", steps_ms)
+        found["in_steps_share"] = min(sum(each) / used for each, used in zip(steps_ms, used_ms, strict=True))
+    return found
+
+
+def _tail(name: str, replicas_ms: Sequence[Sequence[float]]) -> dict[str, float]:
+    return {
+        f"{name}_p99_ms": round(max(float(np.quantile(each, 0.99)) for each in replicas_ms), 2),
+        f"{name}_max_ms": round(max(map(max, replicas_ms)), 2),
     }
 
 
@@ -289,8 +316,13 @@ _ROWS: Final = {
     "p95_ms": "… p95, ms",
     "p99_ms": "… p99, ms",
     "placed_share": "placed, of what was submitted",
-    "loop_held_p99_ms": "event loop held, p99, ms",
-    "loop_held_max_ms": "event loop held, longest, ms",
+    "conflict_share": "conflicts, of the placements proposed",
+    "refused_share": "… refused, since no spare would do",
+    "step_p99_ms": "event loop held by one step, p99, ms",
+    "step_max_ms": "… longest, ms",
+    "in_steps_share": "… of the loop's processor time, in timed steps",
+    "timer_late_p99_ms": "a timer is served late, p99, ms",
+    "timer_late_max_ms": "… at most, ms",
     "acknowledged_jobs": "jobs acknowledged",
     "lost_jobs": "of these lost",
     "longest_pause_ms": "longest time without a placement, ms",
@@ -305,6 +337,7 @@ def markdown_table(result: dict[str, Any]) -> str:
         columns[f"{count} of 3 place, {at['callers']} jobs waiting"] = found["closed"]
         columns[f"{count} of 3 place, {at['offered_per_s']:g}/s offered"] = found["open"]
     columns["the same, leader killed"] = result["leader_killed"]
+    columns[f"{at['callers']} jobs waiting, steps timed"] = result["steps_timed"]
     lines = [f"| figure | {' | '.join(columns)} |", "| --- |" + " ---: |" * len(columns)]
     for name, words in _ROWS.items():
         lines.append(f"| {words} | {' | '.join(_shown(name, found) for found in columns.values())} |")
@@ -325,7 +358,7 @@ def _shown(name: str, found: Mapping[str, Any]) -> str:
         return ""
     return (
         f"{value:.2%}"
-        if name == "placed_share"
+        if name.endswith("_share")
         else f"{value:,.0f}"
         if value >= 100 or isinstance(value, int)
         else f"{value:.1f}"
