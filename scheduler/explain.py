@@ -29,6 +29,7 @@ from scheduler.guarded import in_the_way
 from scheduler.jobrules import RESERVED
 from scheduler.model import ALL_POOLS, NodeTerm, ResolvedJob, job_id
 from scheduler.reasons import ENDS, quota, reason, unknown, words
+from scheduler.replacements import replacements
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
 from scheduler.state.pools import exists
@@ -61,7 +62,8 @@ def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> 
     has been given a node and none waits for another), reason, counts (allocations by state, nodes
     by first failing filter), nodes[node, filter, need, have] (filter None = fits),
     nearest{node, change} or None, quota{namespace, lacks, reason, change} where one keeps it waiting,
-    profile (by which nodes are chosen), scores[node, score, of, parts] of fitting nodes, best first.
+    profile (by which nodes are chosen), scores[node, score, of, parts] of fitting nodes, best first,
+    replaced[allocation, from, to, why] (`scheduler.replacements`).
     """
     record = state.books.jobs.get(job)
     if record is None:
@@ -102,6 +104,7 @@ def _explained(
         "quota": quota(state, record),
         "profile": profiles.profile_of(world, request).name,
         "scores": _scores(world, request, verdicts),
+        "replaced": replacements(state.books, record),
     }
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from scheduler.engine.between import crosses
-from scheduler.model import DISK_PRESSURE, LEAVING, ONCE
+from scheduler.model import DISK_PRESSURE, LEAVING, ONCE, Exit
 from scheduler.state.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.drains import staying
 from scheduler.state.evicting import leaves
@@ -140,10 +140,14 @@ def _last_exit(state: State, row: int) -> str:
     end = state.books.attempts.exits.get(row)
     if end is None:
         return ""
+    return f"; the last attempt ended: {ending(end)}, {state.books.attempts.failures[row]} failures so far"
+
+
+def ending(end: Exit) -> str:
+    """How a workload ended, in words."""
     signal = end.detail if end.signal is None else f"signal {end.signal}"
     how = signal if end.code is None else f"code {end.code}"
-    failures = state.books.attempts.failures[row]
-    return f"; the last attempt ended: {end.reason}{f' ({how})' if how else ''}, {failures} failures so far"
+    return f"{end.reason} ({how})" if how else end.reason
 
 
 def words(nodes: dict[str, int]) -> str:

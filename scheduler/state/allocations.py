@@ -6,6 +6,7 @@ Only the newest `HISTORY_KEPT` ended attempts behind the current one are kept.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import numpy as np
@@ -84,6 +85,8 @@ class AttemptTable:
         self.gpus: Objects[GpuShare] = Objects(GpuShare)
         self.cgroups: Objects[str] = Objects(str)
         self.exits: Objects[Exit] = Objects(Exit)
+        self.causes: dict[int, str] = {}
+        """Why the cluster stopped an attempt, in words.  No snapshot has them, so nothing may be decided by them."""
 
     def add(self, *, job: int, ordinal: int, attempt: int, epoch: int, node: int, version: int, need: Capacity,
             ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int) -> int:  # fmt: skip
@@ -138,6 +141,10 @@ class AttemptTable:
         """Stop attempts that were placed or running, by a decision committed at `index`."""
         self._state.scatter(rows, STATE_CODE[AllocationState.STOPPING])
         self.stop_index.scatter(rows, index)
+
+    def note_cause(self, rows: Iterable[int], cause: str) -> None:
+        """These attempts are about to be stopped; those that are told to already keep their first cause."""
+        self.causes.update((row, cause) for row in rows if not self.stop_index[row])
 
     def need(self, row: int) -> Capacity:
         """What the attempt books."""
@@ -224,6 +231,7 @@ class AttemptTable:
         self.gpus.discard(row)
         self.cgroups.discard(row)
         self.exits.discard(row)
+        self.causes.pop(row, None)
 
     def used_rows(self) -> Int64s:
         """Rows that hold an attempt, ascending."""

@@ -55,6 +55,7 @@ def _stop(books: Books, slot: int, rows: list[int], index: int) -> list[str]:
     """Stop these attempts, for others to follow; returns the allocations of those that nobody had told to."""
     entry = books.nodes.entries[slot]
     told = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]
+    books.attempts.note_cause(rows, f"its node was tainted {', '.join(map(spelled, _taints(entry)))}")
     books.order_stop_rows(np.array(rows, dtype=np.int64), index)
     off = _is_off(entry)
     for row in rows:

@@ -163,6 +163,7 @@ def nominate(books: Books, job: JobRecord, ordinal: int, placement: Placement, i
     """Commit the victims' stops and keep their room; the caller has checked every rule."""
     rows = victims_of(books, placement)
     names = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]  # the others end anyway
+    books.attempts.note_cause(rows, f"it made room for {placement.allocation} (priority {job.spec.priority})")
     books.order_stop_rows(np.array(rows, dtype=np.int64), index)
     slot = books.nodes.slot_of[placement.node]
     books.nominations.put(job.number, Nomination(ordinal, slot, placement.node_generation, job.version))

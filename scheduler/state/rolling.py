@@ -157,6 +157,7 @@ def advance(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Chan
     if step.phase is Phase.STALLED and _may_go_back(books, job):
         return _go_back(books, job, index, time_ms)
     if step.stop:
+        books.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
         replace_allocations(books, job, step.stop, index)
     elif step.phase is Phase.DONE and job.standing.rolls:
         job.standing = replace(job.standing, rolls=False)

@@ -17,7 +17,7 @@ ENDED = ("complete", "failed", "stopped")
 @click.argument("job")
 @target_options
 def explain(target: Target, job: str) -> int:
-    """Say why JOB is where it is, or why it waits, node by node, with the nearest miss."""
+    """Say why JOB is where it is, why it moved, or why it waits, node by node, with the nearest miss."""
     answer = call(target, lambda client: client.explain(job))
     if target.output == "json":
         print_json(answer)
@@ -27,6 +27,10 @@ def explain(target: Target, job: str) -> int:
         return 0
     if (nearest := answer["nearest"]) and nearest["change"] not in answer["reason"]:
         print(f"nearest: {nearest['node']}: {nearest['change']}")
+    if replaced := answer.get("replaced"):  # an older replica does not tell
+        print("\nmoved or restarted, newest first:")
+        columns = ("allocation", "from", "to", "why")
+        print_table(columns, [[row[name] or "-" for name in columns] for row in replaced])
     if misfits := [row for row in answer["nodes"] if row["filter"]]:
         print()
         spell = {"cpu": format_cpu, "memory": format_memory, "ephemeral-storage": format_memory}

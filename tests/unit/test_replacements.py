@@ -1,0 +1,107 @@
+"""An explanation says why allocations left their nodes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from scheduler.commands import SetNodeTaints
+from scheduler.explain import explain
+from scheduler.model import AT_ONCE, Update
+from scheduler.replacements import SHOWN
+from scheduler.state.rolling import due
+from scheduler.taints import parse_taint
+from skerry.cli import root
+from tests.support.scheduler_world import OOM, STOPPED, World, job
+
+WEB = "default/web.0"
+
+
+def on_a1(**changes: Any) -> World:
+    world = World("a1", cpu=1000)
+    world.submit(job(**changes))
+    world.schedule()
+    world.runs(WEB)
+    world.register("a2", cpu=500)
+    assert told(world) == []
+    return world
+
+
+def told(world: World) -> list[tuple[str, str | None, str]]:
+    found = explain(world.state, "default/web", world.now_ms)
+    assert found is not None
+    return [(row["from"], row["to"], row["why"]) for row in found["replaced"]]
+
+
+def drain(world: World) -> None:
+    world.cordon("a1", "draining")
+    world.apply(due(world.state.books, world.now_ms)[0])
+
+
+def preempt(world: World) -> None:
+    world.submit(job("db", cpu_millicores=1000, priority=9))
+    world.schedule()
+
+
+def taint(world: World) -> None:
+    world.apply(SetNodeTaints("a1", (parse_taint("repair:NoExecute"),), (), world.now_ms))
+
+
+@pytest.mark.parametrize(
+    ("happen", "why"),
+    [
+        (drain, "its node was drained"),
+        (preempt, "it made room for default/db.0 (priority 9)"),
+        (taint, "its node was tainted repair:NoExecute"),
+    ],
+)
+def test_the_first_cause_is_told_while_it_stops_and_after_it_has_moved(happen: Any, why: str) -> None:
+    world = on_a1()
+    happen(world)
+    assert told(world) == [("a1", None, why)]
+    taint(world)
+    world.ends(WEB, STOPPED)
+    world.schedule()
+    assert told(world) == [("a1", "a2", why)]
+
+
+@pytest.mark.parametrize("update", [AT_ONCE, Update(unavailable_max=1)])
+def test_an_update_is_told_with_its_version(update: Update) -> None:
+    world = on_a1(update=update)
+    world.submit(job(env={"V": "2"}, update=update))
+    assert told(world) == [("a1", None, "the job was updated to version 2")]
+
+
+def test_a_lost_node_is_told() -> None:
+    world = on_a1(on_disconnect="stop")
+    world.lose("a1")
+    world.schedule()
+    assert told(world) == [("a1", "a2", "its node was lost")]
+
+
+def test_a_crash_is_told_and_no_cause_outlives_its_attempt() -> None:
+    world = on_a1()
+    drain(world)
+    world.ends(WEB, STOPPED)
+    world.schedule()
+    for _ in range(8):  # until the first row is used again
+        world.ends(WEB, OOM)
+        world.now_ms += 60_000
+        world.schedule()
+        assert told(world) == [("a2", "a2", "it ended: oom (signal 9)")]
+
+
+def test_of_a_stop_in_a_snapshot_the_log_index_is_told() -> None:
+    world = on_a1()
+    drain(world)
+    world.state.restore(world.state.index, world.state.term, list(world.state.freeze().chunks()))
+    assert told(world) == [("a1", None, f"it was stopped at log index {world.state.index}")]
+
+
+def test_the_command_shows_the_last_few(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    world = on_a1(replicas=2 * SHOWN, cpu_millicores=10)
+    drain(world)
+    monkeypatch.setattr("skerry.cli.explain.call", lambda *_: explain(world.state, "default/web", world.now_ms))
+    assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
+    assert capsys.readouterr().out.count("its node was drained") == SHOWN
