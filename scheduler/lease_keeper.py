@@ -1,4 +1,4 @@
-"""Granting leases and declaring nodes lost, on the leader.
+"""Granting leases, declaring nodes lost and tainting those that flap, on the leader.
 
 Owns: when the table of leases is asked, what is proposed, and one reign's end of it all.
 Must not know: the arithmetic (`scheduler.leases`), sessions, or what a loss means (`scheduler.state.losses`).
@@ -16,7 +16,8 @@ from typing import Any, Protocol
 from cluster.bell import Bell
 from cluster.trace import lease_sample
 from raft.errors import NotLeader, SkerryError
-from scheduler.commands import Command, Loss, NodeSettled, NodesLost, encode
+from scheduler.commands import Command, Loss, NodeSettled, NodesLost, SetNodeTaints, encode
+from scheduler.flapping import FLAPPING, Flaps
 from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered, Rules
 from scheduler.proposals import Consensus
 from scheduler.renewals import GRANTED, WITHHELD, Grant, Renewal, RenewCall, RenewReply, sharing_s
@@ -82,6 +83,8 @@ class LeaseKeeper:
         self._seen_index = 0
         self._unsettled: dict[str, None] = {}
         self._settling: dict[str, None] = {}
+        self._flaps = Flaps(0)
+        self._untainting: asyncio.Task[None] | None = None
         self._woken = Bell()
         self._refused: dict[str, int] = {}
         self._confirmed_rounds = 0
@@ -174,7 +177,8 @@ class LeaseKeeper:
 
     def _begin(self) -> LeaseTable:
         self._term = self._current_term()
-        table = LeaseTable(self._rules, self._now_ns())
+        now_ns = self._now_ns()
+        table, self._flaps = LeaseTable(self._rules, now_ns), Flaps(now_ns)
         self._unsettled, self._settling, self._refused = {}, {}, {}
         self._seen_index = self._state.index
         for node in sorted(self._state.books.nodes.slot_of):
@@ -210,6 +214,8 @@ class LeaseKeeper:
             for overdue in part:
                 table.propose(overdue, now_ns)
             group.create_task(self._declare(table, part), name="loss")
+        if (self._untainting is None or self._untainting.done()) and (steady := self._steady(now_ns)):
+            self._untainting = group.create_task(self._untaint(steady), name="untaint")
         wakes = [now_ns + IDLE_NS, *self._settle(table, group, now_ns)]
         if verdict.next_ns is not None:
             wakes.append(verdict.next_ns)
@@ -247,6 +253,20 @@ class LeaseKeeper:
             if overdue.node in refused:
                 table.decided(overdue.node)
         self._woken.ring()
+        for node in result.lost if isinstance(result, LossResult) else ():
+            if self._flaps.lost(node, self._now_ns()):
+                self._log.warning("a node is flapping", node=node)
+                await self._decided(SetNodeTaints(node, (FLAPPING,), (), self._wall_ms()))
+
+    def _steady(self, now_ns: int) -> list[str]:
+        """Nodes that are tainted as flapping and flap no more."""
+        nodes = self._state.books.nodes
+        entries = (nodes.entries[slot] for slot in nodes.marks.taints.get(FLAPPING, ()))
+        return self._flaps.steady((entry.node for entry in entries if FLAPPING in entry.given_taints), now_ns)
+
+    async def _untaint(self, nodes: list[str]) -> None:
+        for node in nodes:
+            await self._decided(SetNodeTaints(node, (), ((FLAPPING.key, FLAPPING.effect.value),), self._wall_ms()))
 
     def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
         """Propose that nodes may get work whose former lease is over; yields when the others are due."""

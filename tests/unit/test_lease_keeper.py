@@ -11,6 +11,7 @@ import pytest
 
 from raft.errors import NotLeader, OutcomeUnknown, SkerryError
 from scheduler import commands
+from scheduler.flapping import FLAPPING, LOSSES, WINDOW_NS, Flaps
 from scheduler.lease_keeper import LeaseKeeper
 from scheduler.leases import MS_NS, Rules
 from scheduler.renewals import Grant, Renewal, Renewals, RenewCall
@@ -305,3 +306,33 @@ async def test_renewals_go_to_whoever_leads_and_fail_where_nobody_does() -> None
 class Unreachable:
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         raise NotLeader(f"{to} is not there", leader=None)
+
+
+async def test_a_node_that_flaps_is_the_last_choice_until_it_is_steady_also_under_the_next_leader() -> None:
+    bench = Bench("a1")
+    world, entries = bench.world, bench.world.state.books.nodes.entries
+    async with bench.reign():
+        for _ in range(LOSSES):
+            assert entries[0].given_taints == ()
+            bench.pass_ms(1000)
+            await bench.until(lambda: entries[0].lost_index)
+            bench.keeper.applied(world.register("a1").index)
+        await bench.until(lambda: entries[0].given_taints == (FLAPPING,))
+    world.register("a2", cpu=1000)
+    for name, node in (("first", "a2"), ("second", "a1")):
+        world.submit(job(name, cpu_millicores=600))
+        world.schedule()
+        assert world.shown(f"default/{name}.0")["node"] == node
+    async with bench.reign():
+        bench.pass_ms(WINDOW_NS // MS_NS)
+        await bench.renew()
+        await bench.until(lambda: entries[0].given_taints == ())
+
+
+def test_rare_losses_are_no_flapping_and_each_loss_prolongs_it() -> None:
+    flaps = Flaps(0)
+    assert not any(flaps.lost("a1", number * WINDOW_NS // 2) for number in range(5))
+    assert flaps.lost("a1", 2 * WINDOW_NS + 1)
+    assert flaps.steady(["a1"], 3 * WINDOW_NS) == []
+    assert flaps.steady(["a1"], 3 * WINDOW_NS + 1) == ["a1"]
+    assert Flaps(3 * WINDOW_NS).steady(["a1"], 3 * WINDOW_NS + 1) == [], "a new leader cannot know"
