@@ -69,6 +69,11 @@ def gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int
     return neighbours.gathers(request.newcomer, _around(ground, crowd))
 
 
+def rather_gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
+    """The domains of which it prefers one for all of its kind, by topology, small to large."""
+    return neighbours.rather_gathers(request.newcomer, _around(ground, crowd))
+
+
 def scatters(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
     """The domains of which each takes one of its kind at most, by topology."""
     return neighbours.scatters(request.newcomer, _around(ground, crowd))

@@ -263,15 +263,35 @@ class Drafting:
 
         Where some of it needs room that others have to leave, room is kept for all of it until they have.
         """
-        flights, ledger, request = self._drafter.flights, self.table.ledger, self._request_for(job)
+        flights, request = self._drafter.flights, self._request_for(job)
         keys = {
             ordinal: (job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal))
             for ordinal in job.waiting.ready()
         }
         if flights.of(job.id) or job.waiting.backing_off() or any(key in self._skip for key in keys.values()):
             return
+        if request.rules.neighbours.rather_near and self._gather(job, request, keys):
+            return
         within = gathering.roomy(self._state, self.table, job, request, len(keys))
-        turn = Turn(self.table, job.id, request, within)
+        if not self._take_all(job, request, keys, within, preempts=True):
+            self._give_up(job, request)
+
+    def _gather(self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key]) -> bool:
+        """Place a gang in the smallest kind of domain that it prefers and that has room; returns whether one has."""
+        for place, roomy in gathering.preferred(self.table, request, len(keys)):
+            turn = Turn(self.table, job.id, request, [roomy])
+            slot = turn.best(job.id)
+            self.left -= turn.cost
+            if slot is not None and self._take_all(job, request, keys, [roomy, gathering.around(place, slot)]):
+                return True
+        return False
+
+    def _take_all(
+        self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key], within: Sequence[Sieve],
+        *, preempts: bool = False,
+    ) -> bool:  # fmt: skip
+        """Place these allocations, by ordinal, on nodes that `within` lets pass; False, and none, unless all fit."""
+        ledger, turn = self.table.ledger, Turn(self.table, job.id, request, within)
         found, victims = list[Flight](), list[Victims]()
         going, slot, roomy = dict(self._going), None, 0
         for ordinal, key in keys.items():
@@ -282,20 +302,20 @@ class Drafting:
                 slot = turn.best(key[0])
                 self.left -= turn.cost
             if slot is None:
-                made = self._make_room(job, request, len(keys) - len(found), within)
+                made = self._make_room(job, request, len(keys) - len(found), within) if preempts else None
                 if made is None:
                     for flight in reversed(found):
                         ledger.book(flight, -1)
                     ledger.undone(2 * len(found))
                     self._going = going
-                    self._give_up(job, request)
-                    return
+                    return False
                 slot, leaving, roomy = made.slot, self._named(made), made.count - 1
             found.append(Flight(job.id, request, slot, job, ordinal, job.version))
             victims.append(leaving)
             turn.book(found[-1])
         for flight, key, leaving in zip(found, keys.values(), victims, strict=True):
             self._add(key, flight, leaving if any(victims) else None)
+        return True
 
     def _add(self, key: Key, flight: Flight, victims: Victims | None = None, spares: Sequence[int] = ()) -> None:
         """One more placement, which is booked."""

@@ -96,6 +96,18 @@ def gathers(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
     return [place for place, _ in found] if _begins(new, here, found) else []
 
 
+def rather_gathers(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
+    """As `gathers`, where it only prefers to be near its own kind; the topology with the smallest domains first."""
+    found = []
+    for number, term in enumerate(each.pod_affinity_term for each in new.rules.rather_near):
+        if means(term, new.namespace, new.namespace, new.labels, here.namespaces):
+            question = Question(("rather", id(new), number), new, _meant_by(term, new, here.namespaces), _marks(term))
+            empty = _none_there(question, term.topology_key, here)
+            if empty.passes.all() and (empty.place >= 0).any():
+                found.append(empty.place)
+    return sorted(found, key=lambda place: np.count_nonzero(place >= 0) / (int(place.max()) + 1))
+
+
 def scatters(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
     """The domains of which each takes one of the newcomer's kind at most, by topology."""
     own = (new.namespace, new.namespace, new.labels, here.namespaces)

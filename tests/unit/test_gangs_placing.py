@@ -13,7 +13,7 @@ from scheduler.commands import SetNodeLabels
 from scheduler.engine import Drafter, draft
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
-from scheduler.jobfile import load_job
+from scheduler.jobfile import load_job, resolve_object
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 
@@ -320,3 +320,54 @@ def test_a_gang_that_has_to_be_in_one_rack_is_told_how_many_have_room_there() ->
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
+
+
+def in_zones() -> World:
+    """Racks of 1 and 3 nodes in one zone, of 2, 2 and 1 in another."""
+    world = in_racks(1, 3, 2, 2, 1)
+    for node in world.state.books.nodes.names:
+        world.apply(SetNodeLabels(node, {"zone": "a" if node < "r2" else "b"}, (), world.now_ms))
+    return world
+
+
+def racks_taken(world: World, name: str, replicas: int, **fields: Any) -> set[str]:
+    """Where a gang goes that takes a node a member, and prefers one zone and one rack."""
+    own = {"labelSelector": {"matchLabels": {"skerry/job": name}}}
+    terms = [{"weight": 1, "podAffinityTerm": {"topologyKey": key, **own}} for key in ("zone", "rack")]
+    fields |= {"affinity": {"podAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}}
+    fields |= {"command": ["/bin/true"], "resources": {"requests": {"cpu": "600m"}}}
+    world.submit(resolve_object({"name": name, "gang": True, "replicas": replicas, **fields}))
+    assert world.schedule().refused == ()
+    assert placed(world, name) == replicas
+    return {world.shown(f"default/{name}.{number}")["node"][:2] for number in range(replicas)}
+
+
+@pytest.mark.parametrize(("replicas", "racks"), [(3, "r1"), (5, "r2 r3 r4"), (9, "r0 r1 r2 r3 r4")])
+def test_a_gang_goes_to_the_smallest_preferred_domain_that_holds_it(replicas: int, racks: str) -> None:
+    for name in "abcdefgh":
+        assert racks_taken(in_zones(), name, replicas) == set(racks.split()), name
+
+
+def test_a_preferred_domain_is_given_up_for_a_hard_rule_and_nobody_is_stopped_for_it() -> None:
+    spread = [{"topologyKey": "rack", "labelSelector": {"matchLabels": {"skerry/job": "gang"}}}]
+    assert len(racks_taken(in_zones(), "gang", 3, topologySpreadConstraints=spread)) == 3
+    world = in_zones()
+    racks_taken(world, "low", 3)
+    assert "r1" not in racks_taken(world, "gang", 3, priority=9)
+
+
+def test_more_members_join_a_gang_in_its_preferred_domain() -> None:
+    for name in "abcdefgh":
+        world = in_racks(2, 2, 2)
+        (first,) = racks_taken(world, name, 1)
+        racks_taken(world, name, 3)
+        assert world.shown(f"default/{name}.1")["node"].startswith(first), "though another rack holds both new ones"
+
+
+def test_gangs_leave_no_index_of_all_nodes_behind_each() -> None:
+    world = in_racks(*[1] * 9, 2)
+    drafter = Drafter(world.state)
+    for number in range(8):
+        world.submit(near_each_other(f"g{number}", 2, apart="skerry/node"))
+        assert world.plan(*drafter.draft(world.now_ms).placements).placed
+    assert 0 < len(world.state.world().topology._members) <= 2
