@@ -275,7 +275,7 @@ def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
             )
         if toleration.operator in ("Gt", "Lt") and whole_number(toleration.value) is None:
             raise JobFileError(
-                f"tolerations[{position}].value: {toleration.operator} compares whole numbers",
+                f"tolerations[{position}].value: {toleration.operator} compares whole numbers of at most 18 digits",
                 hint='write the value as a number in quotes, such as value: "950"',
                 field=f"tolerations[{position}].value",
             )

@@ -14,6 +14,7 @@ from scheduler.contradictions import never_met
 from scheduler.errors import JobFileError
 from scheduler.jobspec import PREFERRED, REQUIRED, Affinity, JobSpec, NodeAffinity, WorkloadAffinity
 from scheduler.model import (
+    NAMESPACE_NAME,
     NO_RULES,
     LabelSelector,
     Neighbours,
@@ -51,7 +52,7 @@ def resolve_rules(spec: JobSpec) -> Rules:
                 field=f"{field}.labelSelector",
             )
         _check_selector(f"{field}.labelSelector", neighbour.label_selector)
-        _check_selector(f"{field}.namespaceSelector", neighbour.namespace_selector)
+        _check_namespaces(f"{field}.namespaceSelector", neighbour.namespace_selector)
     _check_spread(spec.spread)
     _check_possible(spec, nodes, near, apart)
     rules = Rules(
@@ -147,6 +148,17 @@ def _check_selector(field: str, selector: LabelSelector | None) -> None:
     _refuse_contradiction(field, never_met(selector.requirements()) if selector else "")
 
 
+def _check_namespaces(field: str, selector: LabelSelector | None) -> None:
+    _check_selector(field, selector)
+    for requirement in selector.requirements() if selector else ():
+        if requirement.key != NAMESPACE_NAME:
+            raise JobFileError(
+                f"{field}: no namespace has the label {requirement.key}",
+                hint=f"their one label is {NAMESPACE_NAME}; or name them, such as namespaces: [prod]",
+                field=field,
+            )
+
+
 def _check_requirement(field: str, requirement: Requirement, *, of_nodes: bool = True) -> None:
     operator, values = requirement.operator, requirement.values
     if operator in ("Gt", "Lt") and not of_nodes:
@@ -165,7 +177,7 @@ def _check_requirement(field: str, requirement: Requirement, *, of_nodes: bool =
         )
     if operator in ("Gt", "Lt") and (len(values) != 1 or whole_number(values[0]) is None):
         raise JobFileError(
-            f"{field}.values: {operator} compares with one whole number",
+            f"{field}.values: {operator} compares with one whole number of at most 18 digits",
             hint='write it in quotes, such as values: ["4"]',
             field=f"{field}.values",
         )

@@ -16,10 +16,7 @@ from scheduler.engine.groups import NO_NEIGHBOURS, Crowd, Sieve
 from scheduler.engine.neighbours import Neighbourhood
 from scheduler.engine.selectors import Flags, Int64s, Topology
 from scheduler.engine.world import PlacementRequest
-from scheduler.model import Rules, Taint
-
-NAMESPACE_NAME = "kubernetes.io/metadata.name"
-"""The one label of a namespace: its own name."""
+from scheduler.model import NAMESPACE_NAME, Rules, Taint
 
 
 class Ground(Struct, frozen=True):

@@ -13,6 +13,7 @@ from scheduler import commands
 from scheduler.engine import Drafter, draft, place
 from scheduler.engine.decision import NOWHERE
 from scheduler.engine.flights import request_for
+from scheduler.errors import JobFileError
 from scheduler.explain import could_ever_fit, explain
 from scheduler.jobfile import load_job
 from scheduler.model import ResolvedJob, Rules
@@ -260,6 +261,12 @@ def test_another_namespace_is_not_meant_unless_it_is_named() -> None:
     }
     world.submit(spec("three", affinity=apart))
     assert filters(world, "three")["a1"] == "anti-affinity"
+
+
+def test_namespaces_cannot_be_selected_by_a_label_that_none_can_have() -> None:
+    term = {"topologyKey": "zone", "labelSelector": {}, "namespaceSelector": {"matchLabels": {"team": "db"}}}
+    with pytest.raises(JobFileError, match="no namespace has the label team"):
+        spec(affinity={"podAntiAffinity": {REQUIRED: [term]}})
 
 
 def test_a_placed_job_is_explained_without_itself() -> None:
