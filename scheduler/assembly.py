@@ -278,7 +278,7 @@ class Replica:
                 self.roller.run,
                 self.timekeeper.run,
                 self.evictor.run,
-                self.reserver.run,
+                lambda: self.reserver.run(self.placing.absent),
             ),
         )
 

@@ -36,7 +36,7 @@ from scheduler.model import (
 )
 from scheduler.overcommit import CpuPercent, MemoryPercent
 
-VERSION = 8
+VERSION = 9
 """The newest that this program knows."""
 RULES = 7
 """The newest that changed what a command does that older programs know, too.
@@ -337,6 +337,16 @@ class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
     time_ms: TimeMs
 
 
+class Move(Struct, frozen=True, gc=False, array_like=True, tag=66):
+    """Stop a running allocation for a GPU request, and keep room for both (`scheduler.state.moving`)."""
+
+    helped: Placement
+    """Of what waits; its one victim is what moves."""
+    moved: Placement
+    """Of the victim's next attempt."""
+    time_ms: TimeMs
+
+
 class SetProfile(Struct, frozen=True, gc=False, array_like=True, tag=62):
     """An operator chooses by which profile nodes are chosen, for the cluster or a namespace."""
 
@@ -412,6 +422,7 @@ Command = (
     | StartRuns
     | Reserve
     | SetProfile
+    | Move
 )
 
 
@@ -442,7 +453,7 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
     2: jobs with rules or comparing tolerations; 3: sessions, rollouts, and nodes that are drained;
     4: GPUs; 5: preemption and gangs; 6: namespaces, reservations, jobs that run by the clock, spares, storage,
     named resources, ports of UDP, time-outs, pools, profiles and disruption
-    budgets, and nodes whose machine is off; 7: tolerations that end; 8: nodes that are removed.
+    budgets, and nodes whose machine is off; 7: tolerations that end; 8: nodes that are removed; 9: moves.
 
     By the rules of 7, victims count no more for rules between workloads, and who leaves for a new taint goes by the
     revision that it is of.
@@ -450,6 +461,8 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
     match command:
         case Once(command=inner):
             return max(3, version_of(inner))
+        case Move():
+            return 9
         case RemoveNode():
             return 8
         case Evict():

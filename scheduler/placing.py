@@ -128,7 +128,7 @@ class Placing:
             on_change=self.wake,
         )
         engine = StateEngine(
-            node, state, absent=lambda: self._presence.absent, takes=self.takes,
+            node, state, absent=self.absent, takes=self.takes,
             regime=lambda: self._live, fresh=lambda: self._fresh, wall_ms=wall_ms,
         )  # fmt: skip
         self._placer = Placer(node=node, engine=engine, propose=self._propose, now_s=now_s, wall_ms=wall_ms, log=log)
@@ -137,6 +137,10 @@ class Placing:
     def in_flight(self) -> int:
         """Placements proposed and not yet decided."""
         return self._placer.in_flight
+
+    def absent(self) -> Sequence[str]:
+        """The nodes without a live session, which get no work."""
+        return self._presence.absent
 
     def takes(self, job: str) -> bool:
         """Whether the job (``namespace/name``) is this replica's to place."""

@@ -13,6 +13,7 @@ from scheduler.state.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.drains import staying
 from scheduler.state.evicting import leaves
 from scheduler.state.jobs import JobRecord
+from scheduler.state.moving import limit_fault, may_ask
 from scheduler.state.namespaces import over_quota
 from scheduler.state.preempting import holding
 from scheduler.state.state import State
@@ -42,7 +43,7 @@ def reason(
     """
     books = state.books
     tally = job_counts(books, job)
-    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms)) if why)
+    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms), _moved(state, job)) if why)
     kept = f"; {lost}{stays}" if (lost := unknown(state, job)) else stays
     if job.stopped:
         left = to_end(books, job)
@@ -79,7 +80,7 @@ def reason(
     if fitting:
         return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
     near = f"; nearest is {nearest['node']}: {nearest['change']}" if nearest else ""
-    return f"{waiting}; 0 of {nodes['nodes']} nodes fit: {words(nodes)}{near}{held}"
+    return f"{waiting}; 0 of {nodes['nodes']} nodes fit: {words(nodes)}{near}{held}{_not_moved(state, job, now_ms)}"
 
 
 def quota(state: State, job: JobRecord) -> dict[str, Any] | None:
@@ -105,12 +106,39 @@ def _kept(state: State, job: JobRecord) -> str:
 
 
 def _room_made(state: State, job: JobRecord) -> str:
-    """On which nodes less important work leaves for this job, in words."""
-    nodes = [state.books.nodes.names[each.slot] for holder, each in holding(state.books) if holder is job]
-    if not nodes:
+    """On which nodes other work leaves for this job, in words."""
+    books, names = state.books, state.books.nodes.names
+    kept = [each for holder, each in holding(books) if holder is job and each.ordinal in job.waiting]
+    if not kept:
         return ""
+    for move in books.moves.all()[-1:]:
+        if any((job.allocation(each.ordinal), each.slot) == (move.helped, move.source) for each in kept):
+            return f"other work is being moved from {names[move.source]} to {names[move.target]} to make room"
+        if any((job.number, each.ordinal, each.slot) == (move.job, move.ordinal, move.target) for each in kept):
+            return f"room is kept on {names[move.target]}"
+    nodes = [names[each.slot] for each in kept]
     shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
     return f"less important work is being stopped to make room for {len(nodes)} ({shown})"
+
+
+def _moved(state: State, job: JobRecord) -> str:
+    """The job's last move, in words, until the attempt that followed it is replaced."""
+    attempts, names = state.books.attempts, state.books.nodes.names
+    move = next((each for each in reversed(state.books.moves.all()) if each.job == job.number), None)
+    rows = [] if move is None else attempts.chain(job.newest_row(move.ordinal))[:2]
+    if move is None or all(attempts.epoch[row] != move.epoch for row in rows):
+        return ""
+    verb, target = (
+        ("is being", move.target) if attempts.epoch[rows[0]] == move.epoch else ("was", attempts.node[rows[0]])
+    )
+    way = f"{job.allocation(move.ordinal)} {verb} moved from {names[move.source]} to {names[target]}"
+    return f"{way} to make room for {move.helped}, whose GPU request fitted nowhere"
+
+
+def _not_moved(state: State, job: JobRecord, now_ms: int) -> str:
+    """The limit that keeps other work from being moved for the job, in words."""
+    limit = limit_fault(state.books, now_ms) if may_ask(state.books, job) else None
+    return "" if limit is None else f"; nothing is moved for it now: {limit[1]}"
 
 
 def _outranked(state: State, job: JobRecord) -> str:

@@ -14,7 +14,7 @@ from scheduler.state.books import Books
 from scheduler.state.columns import Int64s
 from scheduler.state.evicting import _ends
 from scheduler.state.jobs import JobRecord
-from scheduler.state.planning import Fault, _job_fault
+from scheduler.state.planning import Fault, job_fault
 from scheduler.state.results import JobResult, Result
 from scheduler.state.state import State
 
@@ -36,7 +36,7 @@ def spare_unchecked(
     books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
 ) -> Placement | None:
     """`spare-not-rechecked`: the first spare is taken for free because the decider saw it so."""
-    if _job_fault(books, job, ordinal, placement) is not None:
+    if job_fault(books, job, ordinal, placement) is not None:
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
     return next((other for other in others if node_fault_unchecked(books, job, ordinal, other) is None), None)

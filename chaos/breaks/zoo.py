@@ -135,7 +135,7 @@ ALL = (
     Break(
         "plan-not-rechecked",
         "plans are made on an older state; only the check at commit keeps nodes from being overfilled",
-        _REPLICA, "scheduler.state.planning", "_node_fault", state.node_fault_unchecked, "capacity",
+        _REPLICA, "scheduler.state.planning", "node_fault", state.node_fault_unchecked, "capacity",
     ),
     Break(
         "spare-not-rechecked",
@@ -145,7 +145,7 @@ ALL = (
     Break(
         "quota-not-rechecked",
         "two replicas that each see room under a quota fill it twice; who commits has to count again",
-        _REPLICA, "scheduler.state.planning", "_quota_fault", state.quota_unchecked, "quota",
+        _REPLICA, "scheduler.state.planning", "quota_fault", state.quota_unchecked, "quota",
     ),
     Break(
         "gang-not-rechecked",

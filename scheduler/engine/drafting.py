@@ -122,8 +122,10 @@ class Drafting:
         """Place what room was made for, once the others have left: of a gang all together."""
         gangs: dict[int, list[Placement]] = {}
         for placement in nominated:
-            job, _ = self._state.books.locate(placement.allocation)
+            job, ordinal = self._state.books.locate(placement.allocation)
             if job is None or (takes is not None and not takes(job.id)):
+                continue
+            if ordinal not in job.waiting:  # it is being moved, and its exit comes first
                 continue
             if (placement.allocation, placement.attempt) in self._skip:
                 continue

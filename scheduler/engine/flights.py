@@ -30,10 +30,10 @@ class Flight(Booking, frozen=True):
     version: int
     """Of the job, when this was booked."""
 
-    @property
-    def holds(self) -> bool:
-        """Whether the allocation still waits, and is still what was booked."""
-        return self.ordinal in self.record.waiting and self.version == self.record.version
+    def holds(self, leaving: tuple[JobRecord, int] | None) -> bool:
+        """Whether the allocation still waits, or is `leaving` for this node, and is still what was booked."""
+        is_due = self.ordinal in self.record.waiting or leaving == (self.record, self.ordinal)
+        return is_due and self.version == self.record.version
 
 
 class Flights:
@@ -94,20 +94,22 @@ class Flights:
             return []  # only with the state does any of it change: what is in flight to a node stays so
         self._index = index
         jobs, names, ended = self._state.books.jobs.by_id, self._state.books.nodes.names, list[Key]()
+        leaving = self._state.books.moves.leaving()
         for key, flight in self._by_key.items():
             placement = in_flight.get(key)
             flies = placement is not None and placement.node == names[flight.slot]
-            if not flies or not flight.holds or jobs.get(flight.job) is not flight.record:
+            if not flies or not flight.holds(leaving) or jobs.get(flight.job) is not flight.record:
                 ended.append(key)
         return [self.remove(key) for key in ended]
 
     def unknown(self, in_flight: Mapping[Key, Placement]) -> list[tuple[Key, Placement, JobRecord, int]]:
-        """What is in flight, still waits, and was not drafted here."""
+        """What is in flight, still waits or is being moved, and was not drafted here."""
         found = []
         if len(self._by_key) < len(in_flight):
+            leaving = self._state.books.moves.leaving()
             for key, placement in in_flight.items():
                 job, ordinal = self._state.books.locate(placement.allocation) if key not in self._by_key else (None, 0)
-                if job is not None and ordinal in job.waiting:
+                if job is not None and (ordinal in job.waiting or leaving == (job, ordinal)):
                     found.append((key, placement, job, ordinal))
         return found
 

@@ -219,6 +219,10 @@ class GpuRoom:
         counts = np.array([self._counts.get(slot, 0) for slot in range(nodes)])
         return np.where(np.arange(free.shape[1]) < counts[:, None], WHOLE, 0)
 
+    def slots(self, devices: int = 1) -> list[int]:
+        """The nodes that have at least so many GPUs, in no particular order."""
+        return [slot for slot, count in self._counts.items() if count >= devices]
+
     def free_of(self, slot: int) -> list[int]:
         """The same for one node."""
         self._reach(slot, 0)

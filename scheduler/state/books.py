@@ -31,6 +31,7 @@ from scheduler.state.clients import SessionTable
 from scheduler.state.columns import Int64s
 from scheduler.state.jobs import JobRecord, JobTable, is_index, taken_shown
 from scheduler.state.locks import LockTable
+from scheduler.state.moves import Moves
 from scheduler.state.namespaces import NamespaceTable
 from scheduler.state.nodes import NodeTable
 from scheduler.state.nominations import Nominations
@@ -64,6 +65,7 @@ class Books:
         self.namespaces = NamespaceTable()
         self.profiles = ProfileTable()
         self.reservations = Reservations(self.jobs, self.nodes)
+        self.moves = Moves(self.jobs, self.attempts)
         self.budgets = Budgets(self.jobs, self.attempts)
 
     def find(self, allocation: str, epoch: int) -> int:
@@ -260,7 +262,7 @@ class Books:
     def sections(self) -> dict[str, Section]:
         """Everything that is replicated, by name; the rest is derived (`scheduler.state.rebuild`)."""
         parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
-                 self.namespaces, self.profiles, self.reservations, self.pools)  # fmt: skip
+                 self.namespaces, self.profiles, self.reservations, self.pools, self.moves)  # fmt: skip
         return {name: section for part in parts for name, section in part.sections().items()}
 
     def reconsider(self, job: JobRecord, ordinal: int) -> None:

@@ -134,9 +134,9 @@ def _fault(
 ) -> Fault | None:
     """Why it cannot be made; so many `others` of a gang go to its node, and None: there is room for it."""
     return (
-        _job_fault(books, job, ordinal, placement)
-        or _quota_fault(books, job)
-        or _node_fault(books, job, ordinal, placement, others)
+        job_fault(books, job, ordinal, placement)
+        or quota_fault(books, job)
+        or node_fault(books, job, ordinal, placement, others)
         or rule_fault(books, job, placement.node)
         or _owner_fault(books, placement, ring_epoch)
     )
@@ -150,7 +150,8 @@ def _owner_fault(books: Books, placement: Placement, ring_epoch: int) -> Fault |
     return None
 
 
-def _job_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement) -> Fault | None:
+def job_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement) -> Fault | None:
+    """Why the job does not want this attempt."""
     if job.stopped:
         return "job-stopped", "the job was stopped"
     if placement.job_version != job.version:
@@ -166,7 +167,8 @@ def _job_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement)
     return None
 
 
-def _quota_fault(books: Books, job: JobRecord) -> Fault | None:
+def quota_fault(books: Books, job: JobRecord) -> Fault | None:
+    """Why the namespace may not have one more of the job's allocations."""
     lacks = books.namespaces.lacks(job.namespace, job.takes)
     return ("over-quota", f"the quota of namespace {job.namespace}: {lacks[0]}") if lacks else None
 
@@ -185,7 +187,8 @@ def _idle(node: Registration) -> Fault:
     return "node-not-ready", f"the node is {node.state}"
 
 
-def _node_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None) -> Fault | None:
+def node_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None) -> Fault | None:
+    """Why the node does not take it beside so many `others` of its gang; None of them: room is not asked about."""
     nodes = books.nodes
     slot = nodes.slot_of.get(placement.node)
     if slot is None:

@@ -46,9 +46,10 @@ def standing_on(books: Books, slot: int) -> list[tuple[JobRecord, Nomination]]:
     entry, attempts, found = books.nodes.entries[slot], books.attempts, []
     for number, nomination in books.nominations.on(slot):
         job = books.jobs.by_number.get(number)
-        if job is None or job.version != nomination.version or nomination.ordinal not in job.waiting:
+        if job is None or job.version != nomination.version:
             continue
-        if books.namespaces.room(job.namespace, job.takes) == 0:
+        waits = nomination.ordinal in job.waiting and books.namespaces.room(job.namespace, job.takes) != 0
+        if not waits and books.moves.leaving() != (job, nomination.ordinal):
             continue
         if entry.takes_work and entry.generation == nomination.generation:
             found.append((job, nomination))

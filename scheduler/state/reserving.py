@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from itertools import chain
 from typing import Final
 
@@ -65,7 +65,7 @@ def choose(books: Books, time_ms: int) -> Reservation | None:
     vain = holder is not None and not _will_fit(books, holder, kept)
     priority = None if holder is None or vain or time_ms - kept.since_ms >= KEPT_MS else holder.spec.priority
     kinds: dict[Hashable, tuple[JobRecord, list[int]]] = {}
-    for job, ordinals in _starving(books, time_ms):
+    for job, ordinals in starving(books, time_ms):
         if job is not holder and (priority is None or job.spec.priority > priority):
             kinds.setdefault(_kind(job, len(ordinals)), (job, ordinals))
     first = time_ms // TURN_MS * KINDS_MAX % len(kinds) if len(kinds) > KINDS_MAX else 0
@@ -87,13 +87,15 @@ def _will_fit(books: Books, job: JobRecord, kept: Reservation) -> bool:
     return all(_room(books, job, slot) >= count for slot, count in seats.items())
 
 
-def _starving(books: Books, time_ms: int) -> Iterator[tuple[JobRecord, list[int]]]:
+def starving(
+    books: Books, time_ms: int, only: Callable[[JobRecord], bool] | None = None
+) -> Iterator[tuple[JobRecord, list[int]]]:
     """Jobs with what of them has to be placed at once; the most important first, then who waits longest."""
     since_ms = time_ms - WAITED_MS
     jobs, late = books.jobs, list[tuple[int, int, int]]()
     for name in jobs.waiting:  # there may be tens of thousands
         job = jobs.by_id[name]
-        if (began_ms := _began_ms(job)) <= since_ms and job.number not in jobs.ruled:
+        if (began_ms := _began_ms(job)) <= since_ms and job.number not in jobs.ruled and (only is None or only(job)):
             late.append((-job.spec.priority, began_ms, job.number))
     nominated = dict.fromkeys(job.number for job, _ in holding(books))
     for _, _, number in heapq.nsmallest(JOBS_MAX, late):

@@ -29,6 +29,7 @@ from scheduler.state import (
     losses,
     marking,
     membership,
+    moving,
     namespaces,
     planning,
     pools,
@@ -150,6 +151,8 @@ class State:
                 return runs.start_runs(books, index, command)
             case commands.Reserve():
                 return reserving.reserve(books, index, command)
+            case commands.Move():
+                return moving.move(books, index, command)
             case commands.SetOwners():
                 return shards.set_owners(books.shards, index, command)
             case commands.Once():

@@ -269,6 +269,9 @@ def test_a_command_about_what_is_gone_by_then_stops_no_replica() -> None:
         commands.SetProfile("gone", "", 1),
         commands.Collect(1, 0, 1, 1),
         commands.Reserve(1),
+        commands.Move(
+            commands.Placement(gone, 1, 1, "a9", 1, ((gone, 1),)), commands.Placement(gone, 2, 1, "a8", 1), 1
+        ),
     )
     makes = {commands.RegisterNode, commands.SubmitJob, commands.OpenSession, commands.SetPool, commands.SetOwners}
     assert {type(command) for command in late} | makes == set(get_args(commands.Command))

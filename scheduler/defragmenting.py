@@ -1,0 +1,123 @@
+"""Finding a move: which running allocation could go where, so that a GPU request fits that fits nowhere.
+
+Owns: the search, its order and its bounds.  Must not know: who may move (`scheduler.state.moving` is asked), or how a
+command is proposed.
+
+The nodes that lack least come first, and on each the least important and smallest allocation.  It goes where the
+profile would place it.  The search pauses after every step, and the state may change meanwhile: what was worked out
+before is only a guess, and a move is checked as a whole, as apply will, before it is given out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import TypeVar
+
+import numpy as np
+
+from scheduler.commands import Move, Placement
+from scheduler.engine import filters, gpus, profiles
+from scheduler.engine.decision import preferences
+from scheduler.engine.flights import request_for
+from scheduler.evaluations import next_attempt
+from scheduler.state import State, moving
+from scheduler.state.jobs import JobRecord
+from scheduler.state.reserving import JOBS_MAX, KINDS_MAX, NODES_MAX, TURN_MS, starving
+
+T = TypeVar("T")
+
+
+def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Move | None]:
+    """Moves that could be made at `now_ms` (Unix milliseconds), and None wherever others should have a turn.
+
+    It looks at `KINDS_MAX` kinds of request and `NODES_MAX` nodes for each; later searches go on to the others.
+    Nothing moves from or to the nodes that are `absent`.
+    """
+    books = state.books
+    if not books.jobs.waiting or books.nodes.gpus.free(len(books.nodes)) is None or moving.limit_fault(books, now_ms):
+        return
+    kinds: dict[Hashable, tuple[JobRecord, int]] = {}
+    for job, ordinals in starving(books, now_ms, partial(moving.may_ask, books)):
+        kinds.setdefault(_kind(state, job), (job, ordinals[0]))
+    if len(books.jobs.waiting) > JOBS_MAX:  # that was a step of its own, even if nobody asks for GPUs
+        yield None
+    some, turn = _page(list(kinds.values()), KINDS_MAX, now_ms // TURN_MS)
+    look = _Look(state, now_ms, absent)
+    for job, ordinal in some:
+        yield None
+        for slot in _page(look.sources(job), NODES_MAX, turn)[0]:
+            yield None
+            yield from look.moves_off(slot, job, ordinal)
+
+
+def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
+    """The `size` items whose turn it is, and how often all have had theirs."""
+    rounds, page = divmod(turn, max(1, -(-len(items) // size)))
+    return items[page * size : (page + 1) * size], rounds
+
+
+def _kind(state: State, job: JobRecord) -> Hashable:
+    """Jobs of one kind fit on the same nodes; the rules of others may tell any two apart."""
+    return job.id if state.books.jobs.ruled else (job.wants, job.spec.priority, job.spec.rules.node_preferences)
+
+
+class _Look:
+    """One search, which remembers where each kind of work could go."""
+
+    def __init__(self, state: State, now_ms: int, absent: Sequence[str]) -> None:
+        self._state = state
+        self._now_ms = now_ms
+        self._absent = absent
+        self._targets: dict[Hashable, list[int]] = {}
+
+    def sources(self, job: JobRecord) -> list[int]:
+        """Nodes that the job would fit on if they were empty, by the GPU they lack; none if it fits somewhere."""
+        world, asked = self._state.world(self._absent), job.spec.gpu_thousandths
+        request = request_for(job, world.resources)
+        if world.gpus is None or (filters.verdicts(world, request, world.used) == filters.FITS).any():
+            return []
+        admits = world.ready & world.present & filters.large_enough(world, request.need)
+        for passes in filters.by_marks(world, request):
+            admits &= passes
+        slots = np.array(self._state.books.nodes.gpus.slots(gpus.asked(asked)[0]), dtype=np.int64)
+        slots = slots[admits[slots]]
+        found: list[int] = slots[np.lexsort((slots, gpus.missing(world.gpus[slots], asked)))].tolist()
+        return found
+
+    def moves_off(self, slot: int, job: JobRecord, ordinal: int) -> Iterator[Move | None]:
+        """For each allocation on a node that may move: its move, if that makes room for the job's."""
+        books = self._state.books
+        there = [(books.job_of(row), books.attempts.ordinal[row], at) for row, at in books.nodes.rows[slot].items()]
+        movable = [each for each in there if moving.may_move(books, each[0], job)]
+        for mover, number, epoch in sorted(movable, key=lambda each: (_harm(each[0]), each[1])):
+            if (kind := _kind(self._state, mover)) not in self._targets:
+                self._targets[kind] = self._best_two(mover)
+                yield None
+            if elsewhere := [target for target in self._targets[kind] if target != slot]:
+                helped = self._placement(job, ordinal, slot, ((mover.allocation(number), epoch),))
+                move = Move(helped, self._placement(mover, number, elsewhere[0]), self._now_ms)
+                yield None if moving.fault(books, move) else move
+
+    def _best_two(self, mover: JobRecord) -> list[int]:
+        """Nodes with room for one more of a job; one of them may be where it is."""
+        books, world = self._state.books, self._state.world(self._absent)
+        request = request_for(mover, world.resources)
+        fits = filters.verdicts(world, request, books.reservations.used_for(mover, world.used)) == filters.FITS
+        if not len(slots := np.flatnonzero(fits)):
+            return []
+        totals = profiles.totals(world, request, world.used, preferences(world, request, fits))
+        best = slots[np.argsort(-totals[slots], kind="stable")][:NODES_MAX].tolist()
+        return list(islice((slot for slot in best if moving.is_calm(books, slot)), 2))
+
+    def _placement(
+        self, job: JobRecord, ordinal: int, slot: int, victims: tuple[tuple[str, int], ...] | None = None
+    ) -> Placement:
+        entry, attempt = self._state.books.nodes.entries[slot], next_attempt(self._state, job, ordinal)
+        return Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, victims)
+
+
+def _harm(mover: JobRecord) -> tuple[int, ...]:
+    """Sorts first whom a restart hurts least: the less important, who has other copies, the smaller, the newer."""
+    return mover.spec.priority, mover.replicas == 1, mover.spec.gpu_thousandths, -mover.number
