@@ -33,6 +33,7 @@ NARRATORS: tuple[Callable[[Trace], list[Told]], ...] = (
     work.pauses,
     work.cut_off_answers,
     work.placements,
+    work.moves,
     work.workloads,
     leases.expiries,
     leases.losses,

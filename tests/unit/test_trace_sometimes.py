@@ -67,6 +67,7 @@ REACHED: dict[str, list[Told]] = {
     "request-asked-again": [op("submit", "ok"), op("submit", "ok")],
     "plan-refused": [place("refuse", "a1", 3)],
     "work-displaced": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"]})],
+    "work-moved": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"], "moved_to": "a2"})],
     "work-evicted": [("n1", "node", {"do": "marks", "node": "a1", "evicted": ["default/j.0"]})],
     "budget-used-up-by-another": [("n1", "place", {"do": "refuse", "why": "budget-used-up: default/j"})],
     "owners-changed": [("n1", "shard", {"epoch": 1}), ("n1", "shard", {"epoch": 2})],

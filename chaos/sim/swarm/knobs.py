@@ -48,6 +48,8 @@ KNOBS: Final = (
     Knob("scheduler.shards", "LOOK_S", (0.1, 0.25, 0.25, 0.25), always=True),
     Knob("scheduler.roller", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
 )
+HASTY: Final = (Knob("scheduler.state.reserving", "WAITED_MS", (1_000,)), Knob("scheduler.reserver", "LOOK_S", (0.5,)))
+"""Turned where work is meant to be moved: production would wait until the faults are over."""
 TURNED: Final = 0.3
 """Share of seeds in which a knob is turned, each by itself."""
 
@@ -60,11 +62,11 @@ def drawn(seed: int) -> dict[Knob, float]:
 
 
 @contextmanager
-def turned(seed: int) -> Iterator[None]:
-    """Turn the seed's knobs, and turn them back at the end."""
+def turned(seed: int, *more: Knob) -> Iterator[None]:
+    """Turn the seed's knobs and `more`, and turn them back at the end."""
     before = []
     try:
-        for knob, value in drawn(seed).items():
+        for knob, value in (drawn(seed) | {knob: knob.values[0] for knob in more}).items():
             module = importlib.import_module(knob.module)
             before.append((module, knob.name, getattr(module, knob.name)))
             setattr(module, knob.name, value)

@@ -56,6 +56,10 @@ SCALED_PERCENT: Final = 25
 """Of the seeds, have a service of which only the size changes, by several programs at a time."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
 """What a job asks for besides, where there are some."""
+CRAMPED_PERCENT: Final = 30
+"""Of the seeds with GPUs on several nodes, have a service that is in the way of another one, and could move."""
+MOVABLE: Final = "movable"
+CRAMPED: Final = "cramped"
 TEAM_PERCENT: Final = 40
 """Of the seeds, have two namespaces."""
 TEAM_SHARE: Final = 0.3
@@ -114,6 +118,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     calls += together
     _choose_nodes(profile, calls)
     calls += _evicted(stream(seed, "evicted"), profile, calls, end)
+    calls += _cramped(stream(seed, "cramped"), profile, end)
     return tuple(sorted(_moved(profile, calls + displaced), key=lambda call: (call.at_ms, call.request)))
 
 
@@ -344,6 +349,32 @@ def _choose_nodes(profile: Profile, calls: list[Call]) -> None:
         if has_devices and (device := stream(profile.seed, f"device of {call.target}").choice(DEVICES)):
             asked = call.job["resources"]["requests"]
             call.job["resources"] = {"requests": asked | dict([device])}
+
+
+def _cramped(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
+    """Perhaps a service prefers the node of which another one, no more important, needs all GPUs."""
+    nodes = [(name, node.gpus) for name, node in zip(profile.agent_names, profile.nodes, strict=True) if node.gpus]
+    if len(nodes) < 2 or dice.randrange(100) >= CRAMPED_PERCENT:
+        return []
+    node, gpus = dice.choice(nodes)
+    there = {
+        "weight": 100,
+        "preference": {"matchExpressions": [{"key": "skerry/node", "operator": "In", "values": [node]}]},
+    }
+    prefers = {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [there]}}}
+    anywhere = {"pool": "all", "nodeSelector": {}, "tolerations": [{"operator": "Exists"}]}
+
+    def submit(at_ms: int, name: str, gpu: str, where: dict[str, Any]) -> Call:
+        asks = {"resources": {"requests": {"cpu": "10m", "memory": "16Mi", "gpu": gpu}}, "replicas": 1, "priority": 15}
+        job = _job(dice, name, batch=False) | anywhere | asks | where | {"schedulerName": "fragmentation"}
+        return _call(dice, profile, at_ms, "submit", name, 1, job=job)
+
+    return [
+        submit(START_MS + 1_000, MOVABLE, "0.5", prefers),
+        submit(
+            dice.randint(START_MS + 2_000, end_ms - 6_000), CRAMPED, str(gpus), {"nodeSelector": {"skerry/node": node}}
+        ),
+    ]
 
 
 def _displaced(dice: Random, profile: Profile, end_ms: int) -> list[Call]:

@@ -31,8 +31,8 @@ from chaos.sim.swarm.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.swarm.followers import Follower, Reads, Stretch, missed
 from chaos.sim.swarm.guests import Guests
 from chaos.sim.swarm.injector import Injector
-from chaos.sim.swarm.knobs import turned
-from chaos.sim.swarm.load import job_names
+from chaos.sim.swarm.knobs import HASTY, turned
+from chaos.sim.swarm.load import CRAMPED, job_names
 from chaos.sim.swarm.lockers import Lockers
 from chaos.sim.swarm.pages import enlarge_pages
 from chaos.sim.swarm.phases import Phases
@@ -90,7 +90,8 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
         loss=profile.loss_permille / 1000,
         recording=recording,
     )
-    with turned(plan.seed), world:
+    hasty = HASTY if CRAMPED in job_names(plan.load) else ()
+    with turned(plan.seed, *hasty), world:
         seen = _carry_out(world, plan)
         if out is not None:
             recording.write(out)

@@ -137,6 +137,19 @@ def _while_cut_off(trace: Trace, node: str, start: Event, end: Event, when: str)
     return tell(end, text, [start, end, *fine.values(), *asked.values()], rank=-1)
 
 
+def moves(trace: Trace) -> list[Told]:
+    """Who was moved for whom, as the first replica applied it."""
+    told: dict[int, Told] = {}
+    for event in trace.kind("preempt"):
+        if "moved_to" in event.f:
+            text = (
+                f"{', '.join(map(str, event.many('victims')))} was told to move from {event.text('node')} to "
+                f"{event.text('moved_to')}: the GPU request of {event.text('allocation')} fitted nowhere."
+            )
+            told.setdefault(event.number("index"), tell(event, text, [event]))
+    return list(told.values())
+
+
 def placements(trace: Trace) -> list[Told]:
     """Where each job's allocations went, one sentence a job; refusals by reason."""
     told: list[Told] = []

@@ -1,0 +1,30 @@
+"""A whole cluster moves a service for a GPU request, and every checker agrees."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from chaos.sim.swarm.load import CRAMPED, MOVABLE, job_names
+from chaos.sim.swarm.plan import draw_plan
+from chaos.sim.swarm.run import runner
+from chaos.trace.reader import read_trace
+from chaos.trace.story.work import moves
+
+
+def test_a_service_is_stopped_and_then_both_run_where_room_was_kept(tmp_path: Path) -> None:
+    plan = next(plan for seed in range(200) if CRAMPED in job_names((plan := draw_plan(seed, "direct")).load))
+    load = tuple(call for call in plan.load if call.target in (MOVABLE, CRAMPED))
+    with runner(out=tmp_path) as run:
+        result = run(replace(plan, faults=(), load=load, burial=None), False)
+    assert not result.failures
+    trace = read_trace(tmp_path)
+    move = trace.kind("preempt")[0]
+    source, target = move.text("node"), move.text("moved_to")
+    small, large = f"default/{MOVABLE}.0", f"default/{CRAMPED}.0"
+    runs = [(e.text("do"), e.text("allocation"), e.n) for e in trace.kind("run") if e.text("do") in ("start", "exit")]
+    assert runs[:2] == [("start", small, source), ("exit", small, source)]
+    assert set(runs[2:4]) == {("start", small, target), ("start", large, source)}
+    (told,) = moves(trace)
+    assert f"{small} was told to move from {source} to {target}" in str(told)
