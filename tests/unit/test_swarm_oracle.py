@@ -326,6 +326,20 @@ def test_a_placement_against_a_rule_is_found_in_the_trace(tmp_path):
     assert "default/lone.2 was placed on a1 at index 6, though it has to be apart from default/lone" in failure.detail
 
 
+def test_a_removed_node_is_no_domain_until_it_registers_again(tmp_path):
+    rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
+    files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
+    company = Company(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2")})
+    made = TraceMaker()
+    made.start("n1", "00000001")
+    made.emit("n1", "node", do="removed", node="a2", index=1)
+    made.emit("n1", "node", do="register", node="a2", index=4)
+    for index in (2, 3, 5):
+        made.emit("n1", "place", do="bind", allocation=f"default/even.{index}", epoch=index, node="a1", index=index)
+    (failure,) = misjoined(made.trace(tmp_path), company)
+    assert "at index 5" in failure.detail
+
+
 def test_a_follower_that_missed_a_change_or_was_told_twice_is_found(tmp_path):
     made = TraceMaker()
     made.start("n1", "00000001")

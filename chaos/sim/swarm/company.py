@@ -114,18 +114,23 @@ def misjoined(trace: Trace, company: Company) -> list[Failure]:
     if not company.ruled:
         return []
     changes = dict[tuple[int, str, str, int], Event]()
-    for event in trace.kind("place"):  # every replica tells of it
-        if (do := event.text("do")) in ("bind", "release"):
+    for event in trace.kind("place", "node"):  # every replica tells of it
+        if (do := event.text("do")) in ("bind", "release", "register", "removed"):
             change = event.number("index"), do, event.text("allocation"), event.number("epoch")
             changes.setdefault(change, event)
     there: dict[tuple[str, int], Place] = {}
+    nodes = dict(company.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda each: each[0][0]):
         job, node = allocation.rpartition(".")[0], event.text("node")
-        if do == "release":
+        if do == "removed":  # it is in no domain any more
+            nodes.pop(node, None)
+        elif do == "register":
+            nodes[node] = company.nodes[node]
+        elif do == "release":
             there.pop((allocation, epoch), None)
-            continue
-        if why := company.barred(job, node, list(there.values())):
+        elif why := Company(company.files, nodes).barred(job, node, list(there.values())):
             detail = f"{allocation} was placed on {node} at index {index}, though {why}"
             return [Failure("rules-between-kept", detail, (event.ref,))]
-        there[allocation, epoch] = job, node
+        else:
+            there[allocation, epoch] = job, node
     return []
