@@ -61,8 +61,9 @@ class Drafting:
     """
 
     def __init__(
-        self, drafter: Drafter, table: Table, skip: Collection[Key], limit: int, going: dict[int, None]
-    ) -> None:
+        self, drafter: Drafter, table: Table, skip: Collection[Key], limit: int, going: dict[int, None],
+        awaited: list[Booking],
+    ) -> None:  # fmt: skip
         self.table = table
         self.left = limit
         self.made: list[Placement] = []
@@ -71,6 +72,8 @@ class Drafting:
         self._state = drafter.state
         self._skip = skip
         self._going = going
+        self._awaited = awaited
+        """Bookings for which room is nominated or reserved."""
         self._accounts = Accounts(drafter.state.books, drafter.flights, drafter.whole)
         self._second_look = SecondLook(table)
         self._held: list[Booking] = []
@@ -184,6 +187,7 @@ class Drafting:
                 return
         request = replace(self._request_for(job), ports=())
         self._held = [Booking(job.id, request, seat.slot) for seat in reservation.seats]
+        self._awaited += self._held
         for booking in self._held:
             self.table.ledger.book(booking)
         self.table.ledger.undone(len(self._held))
@@ -237,7 +241,7 @@ class Drafting:
         movable, is_crowded = movable and self._second_look.is_for(request), self.table.world.node_count <= _CROWDED
         for key, ordinal in self._left_out(job):
             if turn is None:
-                turn = Turn(self.table, job.id, request)
+                turn = Turn(self.table, job.id, request, (), self._awaited)
                 self.left -= turn.start
             slot = turn.best(key[0])
             self.left -= turn.cost
@@ -281,7 +285,7 @@ class Drafting:
     def _gather(self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key]) -> bool:
         """Place a gang in the smallest kind of domain that it prefers and that has room; returns whether one has."""
         for place, roomy in gathering.preferred(self.table, request, len(keys)):
-            turn = Turn(self.table, job.id, request, [roomy])
+            turn = Turn(self.table, job.id, request, [roomy], self._awaited)
             slot = turn.best(job.id)
             self.left -= turn.cost
             if slot is not None and self._take_all(job, request, keys, [roomy, gathering.around(place, slot)]):
@@ -293,7 +297,7 @@ class Drafting:
         *, preempts: bool = False,
     ) -> bool:  # fmt: skip
         """Place these allocations, by ordinal, on nodes that `within` lets pass; False, and none, unless all fit."""
-        ledger, turn = self.table.ledger, Turn(self.table, job.id, request, within)
+        ledger, turn = self.table.ledger, Turn(self.table, job.id, request, within, self._awaited)
         found, victims = list[Flight](), list[Victims]()
         going, slot, roomy = dict(self._going), None, 0
         for ordinal, key in keys.items():
@@ -322,6 +326,8 @@ class Drafting:
     def _add(self, key: Key, flight: Flight, victims: Victims | None = None, spares: Sequence[int] = ()) -> None:
         """One more placement, which is booked."""
         self._drafter.flights.add(key, flight)
+        if victims is not None:
+            self._awaited.append(flight)
         world = self.table.world
         names, generations = world.names, world.generations
         slot = flight.slot

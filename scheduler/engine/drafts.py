@@ -6,7 +6,7 @@ Must not know: the log, sessions, or how a plan is proposed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -16,6 +16,7 @@ from scheduler.commands import Placement
 from scheduler.engine.aside import LINE_MAX, Aside
 from scheduler.engine.drafting import Drafting, Stuck
 from scheduler.engine.flights import Flight, Flights, Key, request_for
+from scheduler.engine.ledger import Booking
 from scheduler.engine.resources import Amounts
 from scheduler.engine.selectors import Flags
 from scheduler.engine.shares import whole
@@ -111,7 +112,7 @@ class Drafter:
         table = self._followed(absent, owner, {**nominated, **in_flight} if nominated else in_flight)
         kept = self._reservation()
         limit = max(1, limit - (self.flights.moves - moves) // _LANDED)
-        drafting = Drafting(self, table, skip, limit, self._going(in_flight))
+        drafting = Drafting(self, table, skip, limit, self._going(in_flight), self._awaited(nominated, in_flight))
         if many:
             drafting.is_long((self.state.books.shards.epoch, regime))
         with table.ledger.joined():
@@ -166,6 +167,13 @@ class Drafter:
             if victim not in rows:
                 rows[victim] = find(*victim)
         return dict.fromkeys([rows[victim] for victim in victims])
+
+    def _awaited(self, nominated: Iterable[Key], in_flight: Mapping[Key, Placement]) -> list[Booking]:
+        """Bookings that wait for others to leave; of interest to rules between workloads alone."""
+        if not self.state.books.jobs.ruled:
+            return []
+        keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
+        return [flight for key in keys if (flight := self.flights.get(key)) is not None]
 
     def _followed(self, absent: Sequence[str], owner: str, in_flight: Mapping[Key, Placement]) -> Table:
         """The table as of the present state, with what is in flight booked on top."""

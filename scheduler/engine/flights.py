@@ -58,6 +58,10 @@ class Flights:
             ordinals = self._ordinals[flight.job] = {}
         ordinals[flight.ordinal] = ordinals.get(flight.ordinal, 0) + 1
 
+    def get(self, key: Key) -> Flight | None:
+        """One of them."""
+        return self._by_key.get(key)
+
     def remove(self, key: Key) -> Flight:
         """One less: this one."""
         self.moves += 1

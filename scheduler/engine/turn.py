@@ -11,6 +11,7 @@ the best as the job sees it too, and nothing has to be laid over the others.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from typing import Final
 
 import numpy as np
@@ -50,7 +51,12 @@ def decide(table: Table, job: str, request: PlacementRequest) -> Decision:
 class Turn:
     """Placing like allocations of one job, one after the other; nothing else may be booked meanwhile."""
 
-    def __init__(self, table: Table, job: str, request: PlacementRequest, within: Sequence[Sieve] = ()) -> None:
+    def __init__(
+        self, table: Table, job: str, request: PlacementRequest, within: Sequence[Sieve] = (),
+        awaited: Sequence[Booking] = (),
+    ) -> None:  # fmt: skip
+        self._awaited = awaited
+        """Bookings of room that is only kept: nobody is there yet."""
         self._table = table
         self._within = within
         """What else has to let a node pass; only for a request with rules between workloads."""
@@ -149,8 +155,17 @@ class Turn:
         return nodes.item(best) if row.item(best) > LEAST else None
 
     def _asked(self) -> list[Sieve]:
-        """What the rules between workloads let pass now."""
-        asked = filters.between_workloads(self._table.world, self._request)
+        """What the rules between workloads let pass now, both with and without those for whom room is kept.
+
+        kube-scheduler asks twice, too: who is not there yet may keep others away, but is nobody to be near.
+        """
+        world, rules = self._table.world, self._request.rules
+        asked = filters.between_workloads(world, self._request)
+        if self._awaited and world.crowd is not None and (rules.neighbours.near or rules.spread):
+            with ExitStack() as away:
+                for each in self._awaited:
+                    away.enter_context(world.crowd.without(each.job, each.slot))
+                asked += filters.between_workloads(world, self._request)
         return [*self._within, *(sieve for rule in asked for sieve in rule)]
 
     def _is_alone(self, slot: int) -> bool:

@@ -322,6 +322,14 @@ crowding = st.one_of(
 )
 
 
+NEAR_A_NOMINEE = [
+    ("submit", job("db", replicas=5, ports=(80,))), ("submit", job("etl", rules=RULES["near"])),
+    ("submit", job("web", ports=(80,), priority=5)),
+]  # fmt: skip
+"""Who waits for its victim to leave is nobody to be near yet: apply would refuse one plan after the other."""
+
+
+@example(NEAR_A_NOMINEE)
 @settings(max_examples=60, deadline=None)
 @given(st.lists(crowding, min_size=20, max_size=40))
 def test_who_made_way_in_a_long_line_is_not_forgotten(history: list[tuple[str, Any]]) -> None:
