@@ -55,6 +55,7 @@ def add_metrics(metrics: Metrics, replica: Replica) -> None:
     read("elections_won", "Elections won", lambda: [((), float(driver.counters.elections))], counts=True)
     read("lease_reads", "Reads answered by lease", lambda: [((), float(driver.counters.lease_reads))], counts=True)
     read("entries_applied", "Entries applied", lambda: [((), float(driver.counters.applied))], counts=True)
+    read("migrations", "Allocations moved for GPU requests", lambda: [((), float(replica.reserver.moves))], counts=True)
     metrics.read_many(lambda: of_placing(replica.placing.tally, replica.services.wall_ms() / 1000))
     metrics.read_many(lambda: of_cluster(replica.state.books))
 

@@ -19,6 +19,9 @@ LOOK_S = 5.0
 class Reserver(Housekeeper):
     """One replica's reserver."""
 
+    moves = 0
+    """Allocations that it had moved."""
+
     async def run(self, absent: Callable[[], Sequence[str]]) -> None:
         """Look while this replica leads, until cancelled; `absent` gives the nodes without a live session."""
         while True:
@@ -32,6 +35,7 @@ class Reserver(Housekeeper):
         """Propose the first move that is found, if any."""
         for command in search(self._state, self._wall_ms(), absent):
             if command is not None:
-                await self._propose(command, "nothing was moved")
+                committed = await self._propose(command, "nothing was moved")
+                self.moves += committed is not None and not committed.result.code
                 return
             await asyncio.sleep(0)
