@@ -217,6 +217,7 @@ class Books:
         self.nodes.touch(slot, index)
         job.count_on(slot, -1)
         self.jobs.crowd.grew(job.id, slot, -1)
+        self.jobs.eased += 1  # less important work may have the room before a decider sees it free
         change = self._released(job, row, index, told, f"{after}: {end.reason}")
         self._after_end(job, ordinal, time_ms)
         return change

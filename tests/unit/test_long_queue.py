@@ -228,3 +228,17 @@ def test_who_lacks_room_is_not_tried_again_for_each_placement_though_some_job_ha
     assert drafter.stuck["default/large"] is tried
     world.ends("default/web.0", BAD)
     assert placed() == ["default/large.0"]
+
+
+@pytest.mark.parametrize("rules", [Rules(), APART], ids=["plain", "ruled"])
+def test_who_lacks_room_wakes_when_less_important_work_took_the_place_of_an_equal(rules: Rules) -> None:
+    world = World("a1", cpu=100)
+    drafter = Drafter(world.state)
+    world.submit(job("equal", kind="batch", priority=5))
+    world.schedule()
+    world.submit(job("low"))
+    world.submit(job(priority=5, rules=rules))
+    assert not drafter.draft(world.now_ms).placements
+    world.ends("default/equal.0")
+    index = world.plan(world.at("default/low.0", "a1")).index  # another replica was faster
+    assert [each.victims for each in drafter.draft(world.now_ms).placements] == [(("default/low.0", index),)]
