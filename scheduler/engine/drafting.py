@@ -374,10 +374,18 @@ class Drafting:
         if not self._state.books.nodes.levels.any_below(job.spec.priority):
             return None
         self.left -= _EVICTION
+        if self._fits_soon(job, request, within):
+            return None
         made = make_room(self._state, self.table, job, request, self._going, self._held_in_place, most, within)
         if made is not None:
             self._going.update(dict.fromkeys(made.rows))
         return made
+
+    def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[Sieve]) -> bool:
+        """Whether its rules let it into free room once the nominated have arrived; a reservation may take too long."""
+        if not self._awaited or not (request.rules.neighbours.near or request.rules.spread):
+            return False
+        return Turn(self.table, job.id, request, within, self._held).best(job.id) is not None
 
     def _named(self, made: Made) -> Victims:
         """Who has to leave."""

@@ -451,3 +451,21 @@ def test_among_many_domains_each_placement_is_that_of_looking_at_all_nodes(rules
         count += 1
     web = request_for(state.books.jobs.by_id["default/web"], state.world().resources)
     assert count == 31 or (count > 5 and place(state.world(), web) == NOWHERE)
+
+
+def test_nobody_is_displaced_for_a_copy_that_has_free_room_once_the_nominated_one_has_arrived() -> None:
+    world = zones(a1="a", b1="b")
+    world.submit(job("low", replicas=2, cpu_millicores=2000, node_selector=(("zone", "a"),)))
+    world.schedule()
+    world.submit(replace(spec(replicas=3, topologySpreadConstraints=[evenly()]), cpu_millicores=2000, priority=5))
+    drafter = Drafter(world.state)
+
+    def refused() -> list[str]:
+        return [each.code for _ in range(3) for each in world.plan(*drafter.draft(world.now_ms).placements).refused]
+
+    codes = refused()
+    stopping = [each for each in ("default/low.0", "default/low.1") if world.state_of(each) == "stopping"]
+    assert (len(stopping), codes) == (1, [])
+    world.ends(stopping[0])
+    assert not refused()
+    assert sorted(homes(world)) == ["a1", "b1", "b1"]
