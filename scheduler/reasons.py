@@ -43,7 +43,7 @@ def reason(
     """
     books = state.books
     tally = job_counts(books, job)
-    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms), _moved(state, job)) if why)
+    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms)) if why)
     kept = f"; {lost}{stays}" if (lost := unknown(state, job)) else stays
     if job.stopped:
         left = to_end(books, job)
@@ -119,20 +119,6 @@ def _room_made(state: State, job: JobRecord) -> str:
     nodes = [names[each.slot] for each in kept]
     shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
     return f"less important work is being stopped to make room for {len(nodes)} ({shown})"
-
-
-def _moved(state: State, job: JobRecord) -> str:
-    """The job's last move, in words, until the attempt that followed it is replaced."""
-    attempts, names = state.books.attempts, state.books.nodes.names
-    move = next((each for each in reversed(state.books.moves.all()) if each.job == job.number), None)
-    rows = [] if move is None else attempts.chain(job.newest_row(move.ordinal))[:2]
-    if move is None or all(attempts.epoch[row] != move.epoch for row in rows):
-        return ""
-    verb, target = (
-        ("is being", move.target) if attempts.epoch[rows[0]] == move.epoch else ("was", attempts.node[rows[0]])
-    )
-    way = f"{job.allocation(move.ordinal)} {verb} moved from {names[move.source]} to {names[target]}"
-    return f"{way} to make room for {move.helped}, whose GPU request fitted nowhere"
 
 
 def _not_moved(state: State, job: JobRecord, now_ms: int) -> str:

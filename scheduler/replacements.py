@@ -47,6 +47,9 @@ def replacements(books: Books, job: JobRecord) -> list[dict[str, Any]]:
 def _why(books: Books, old: int, new: int) -> str:
     """Why the attempt in row `old` makes way for that in `new`; NONE: for one that is yet to be placed."""
     attempts, job = books.attempts, books.job_of(old)
+    for move in books.moves.all():
+        if (move.job, move.ordinal, move.epoch) == (job.number, attempts.ordinal[old], attempts.epoch[old]):
+            return f"it made room for {move.helped}, whose GPU request fitted nowhere"
     if cause := attempts.causes.get(old):
         return cause
     end, stop_index = attempts.exits.get(old), attempts.stop_index[old]

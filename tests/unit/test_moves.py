@@ -4,19 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from hypothesis import event, example, given
 from hypothesis import strategies as st
 
+from cluster.metrics import Metrics
+from raft.errors import OutcomeUnknown
 from scheduler import commands, defragmenting
 from scheduler.engine import Drafter, draft
 from scheduler.errors import NotUpgraded
 from scheduler.explain import explain
+from scheduler.measures import add_metrics
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, RestartPolicy, Rules, Update
+from scheduler.proposals import Applied
+from scheduler.reserver import Reserver
 from scheduler.state import State
 from scheduler.state.moves import WINDOW_MS
 from scheduler.state.reserving import TURN_MS, WAITED_MS
+from scheduler.tally import Tally
 from scheduler.upgrading import Agreement
 from tests.support.scheduler_world import BAD, STOPPED, World, job
 from tests.support.state_views import whole
@@ -66,8 +73,8 @@ class Cluster(World):
         for each in (move.helped, move.moved):
             assert (self.state_of(each.allocation), self.shown(each.allocation)["node"]) == ("running", each.node)
 
-    def why(self, name: str) -> str:
-        return explain(self.state, f"default/{name}", self.now_ms)["reason"]
+    def why(self, name: str, part: str = "reason") -> Any:
+        return explain(self.state, f"default/{name}", self.now_ms)[part]
 
 
 def split(small: dict[str, Any] | None = None, large: dict[str, Any] | None = None) -> Cluster:
@@ -85,14 +92,38 @@ def test_a_service_moves_after_its_exit_without_a_failure_and_both_jobs_say_why(
     assert (kind, told["victims"], told["node"], told["moved_to"]) == ("preempt", [SMALL], "a", "b")
     assert not cluster.place()
     assert "other work is being moved from a to b" in cluster.why("large")
-    assert f"{SMALL} is being moved from a to b to make room for {LARGE}" in cluster.why("small")
+    moved = {"allocation": SMALL, "from": "a", "why": f"it made room for {LARGE}, whose GPU request fitted nowhere"}
+    assert cluster.why("small", "replaced") == [moved | {"to": None}]
     cluster.ends(SMALL, BAD)
     assert "room is kept on b" in cluster.why("small")
     cluster.place()
     assert [cluster.shown(each)["node"] for each in (LARGE, SMALL)] == ["a", "b"]
     books = cluster.state.books
     assert books.attempts.failures[books.find(SMALL, cluster.shown(SMALL)["epoch"])] == 0
-    assert f"{SMALL} was moved from a to b" in cluster.why("small")
+    assert cluster.why("small", "replaced") == [moved | {"to": "b"}]
+    assert LARGE not in cluster.why("small"), "it is said once"
+
+
+@pytest.mark.parametrize(("fate", "count"), [("made", 1), ("refused", 0), ("unknown", 0)])
+async def test_only_a_move_that_was_made_counts_as_a_migration(fate: str, count: int) -> None:
+    cluster = split()
+
+    async def propose(data: bytes, timeout_s: float) -> Applied:
+        if fate == "unknown":
+            raise OutcomeUnknown("the leader is gone")
+        if fate == "refused":
+            cluster.cordon("b")
+        index = cluster.state.index + 1
+        return Applied(index, 1, cluster.state.apply(index, 1, data).for_caller())
+
+    replica, metrics = MagicMock(state=cluster.state), Metrics()
+    replica.placing.tally = Tally()
+    replica.reserver = Reserver(
+        consensus=Mock(propose=propose), state=cluster.state, wall_ms=lambda: cluster.now_ms, log=Mock()
+    )
+    add_metrics(metrics, replica)
+    await replica.reserver._move(())
+    assert metrics.registry.get_sample_value("skerry_migrations_total") == count
 
 
 def test_the_new_place_is_kept_while_the_old_attempt_stops_also_after_a_snapshot() -> None:
