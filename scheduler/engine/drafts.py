@@ -66,7 +66,7 @@ class Drafter:
         self._reserved: Reservation | None = None
         self._nominated: tuple[int, Mapping[Key, Placement]] = (-1, NOTHING)
         """(log index, the state's nominations then)."""
-        self._victims: tuple[int, dict[tuple[str, int], int]] = (-1, {})
+        self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, rows of attempts whose stop is or was in flight then, by allocation and epoch)."""
         self._present: tuple[object, Flags] = (None, np.zeros(0, dtype=bool))
         self.whole: Amounts = {}  # what all nodes have together
@@ -158,15 +158,16 @@ class Drafter:
         return kept
 
     def _going(self, in_flight: Mapping[Key, Placement]) -> dict[int, None]:
-        """Rows of attempts whose stop is in flight."""
+        """Rows of live attempts whose stop is in flight; a plan of unknown fate may outlast its victims."""
         if self._victims[0] != self.state.index:
             self._victims = self.state.index, {}
-        rows, find = self._victims[1], self.state.books.find
+        rows, books = self._victims[1], self.state.books
         victims = [victim for placement in in_flight.values() if placement.victims for victim in placement.victims]
         for victim in victims:
             if victim not in rows:
-                rows[victim] = find(*victim)
-        return dict.fromkeys([rows[victim] for victim in victims])
+                found = books.find(*victim)
+                rows[victim] = found if books.is_live(found) else None
+        return {row: None for victim in victims if (row := rows[victim]) is not None}
 
     def _awaited(self, nominated: Iterable[Key], in_flight: Mapping[Key, Placement]) -> list[Booking]:
         """Bookings that wait for others to leave; of interest to rules between workloads alone."""

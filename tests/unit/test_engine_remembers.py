@@ -355,3 +355,13 @@ def test_an_attempt_of_unknown_fate_and_the_next_one_may_be_in_flight_together()
             "default/other.0"
         ]
     assert len(drafter.draft(world.now_ms).placements) == 2
+
+
+def test_a_plan_in_flight_may_name_a_victim_that_is_long_forgotten() -> None:
+    world = World("a1")
+    world.submit(job("db", cpu_millicores=3000))
+    world.schedule()
+    world.submit(job("web", cpu_millicores=3000, priority=5, rules=RULES["apart"]))
+    doubtful = {("default/api.0", 1): Placement("default/api.0", 1, 1, "a1", 1, (("default/gone.0", 2),))}
+    (made,) = Drafter(world.state).draft(world.now_ms, in_flight=doubtful).placements
+    assert [name for name, _ in made.victims] == ["default/db.0"]
