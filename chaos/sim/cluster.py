@@ -9,6 +9,7 @@ A process that ends by itself is noted.  Only one whose disk was made to fail ma
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, Final
@@ -48,10 +49,7 @@ class Ended:
         self.error = error
 
     def __str__(self) -> str:
-        leaves = (
-            ", ".join(f"{type(leaf).__name__}: {leaf}" for leaf in _leaves(self.error)) if self.error else "no error"
-        )
-        return f"{self.machine} ended by itself: {leaves}"
+        return f"{self.machine} ended by itself: {', '.join(map(_located, _leaves(self.error))) or 'no error'}"
 
 
 class SimCluster:
@@ -364,6 +362,12 @@ def rot_log(disk: ForgettingDisk, dice: Random) -> bool:
 def _of_disk(error: BaseException) -> bool:
     """Whether a process ended because its disk did."""
     return all(isinstance(leaf, OSError | StoreError | DiskFull) for leaf in _leaves(error))
+
+
+def _located(error: BaseException) -> str:
+    """An error with the innermost calls that led to it."""
+    calls = [f"{frame.f_code.co_qualname}:{line}" for frame, line in traceback.walk_tb(error.__traceback__)]
+    return f"{type(error).__name__}: {error} (in {' > '.join(calls[-3:])})"
 
 
 def _leaves(error: BaseException | None) -> list[BaseException]:

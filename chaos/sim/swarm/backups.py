@@ -7,7 +7,7 @@ Must not know: when (`errands`), the file's layout, or what breaks meanwhile.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from msgspec import Struct
@@ -17,6 +17,7 @@ from chaos.sim.swarm import oracle
 from chaos.sim.swarm.clients import Clients
 from chaos.sim.swarm.errands import Saving
 from chaos.sim.swarm.followers import Reads
+from chaos.sim.swarm.load import Call
 from chaos.sim.swarm.profile import stream
 from chaos.sim.swarm.result import Failure
 from raft.errors import SkerryError
@@ -71,12 +72,13 @@ class Saver:
             await asyncio.sleep(PAUSE_S)
 
 
-def unsound(saved: Saved | None, files: Mapping[str, Mapping[str, Any]]) -> list[Failure]:
+def unsound(saved: Saved | None, files: Mapping[str, Mapping[str, Any]], load: Iterable[Call]) -> list[Failure]:
     """A backup is whole, and holds everything that was acknowledged before it was asked for.
 
     Args:
         saved: the backup, if there is one.
         files: the job files that counted at the end; see `oracle.forgotten`.
+        load: all calls; a job that is there at the end may have been stopped and collected when the backup was taken.
     """
     if saved is None:
         return []
@@ -86,5 +88,7 @@ def unsound(saved: Saved | None, files: Mapping[str, Mapping[str, Any]]) -> list
         _, state = read(file, "backup")
     except SkerryError as error:
         return [Failure("backup-whole", error.message)]
-    wrong = oracle.forgotten(state, saved.acknowledged, files) or oracle.leaked(state)
+    stopped = {call.target for call in load if call.kind == "stop"}
+    lasting = {job: each for job, each in files.items() if job not in stopped}
+    wrong = oracle.forgotten(state, saved.acknowledged, lasting) or oracle.leaked(state)
     return [Failure("backup-whole", f"restored from a backup: {wrong}")] if wrong else []

@@ -155,7 +155,7 @@ def _carry_out(world: World, plan: Plan) -> Seen:
             finally:
                 following.cancel()
                 told.extend(follower.stretches)
-                failures.extend([*phases.failures, *unsound(saver.saved, clients.files())])
+                failures.extend([*phases.failures, *unsound(saver.saved, clients.files(), plan.load)])
 
     process = desk.spawn("clients", main)
     try:
@@ -164,7 +164,7 @@ def _carry_out(world: World, plan: Plan) -> Seen:
         failures.append(Failure("no-deadlock", str(error)))
     except Exception as error:
         failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
-    failures += [Failure("process-survives", str(each)) for each in ended]
+    failures[:0] = [Failure("process-survives", str(each)) for each in ended]  # the cause of what did not recover
     failures += [
         Failure("no-loose-exception", f"{life}: {message}: {error!r}")
         for _, life, message, error in world.loop.failures
