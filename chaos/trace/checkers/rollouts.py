@@ -19,7 +19,8 @@ from chaos.trace.events import Event, Trace, is_row
 from chaos.trace.faults import afflictions
 
 CLOCKS_S = 1.1
-"""By how much two replicas' wall clocks may differ."""
+DRIFT = 0.01
+"""By how much two machines' wall clocks may differ when a run begins, and by how much more with each second."""
 JUMPS = ("clock-step", "clock-drift")
 PROMOTED = "promoted"
 TERMS = ("replicas", "unavailable_max", "ready_ms", "canary")
@@ -49,9 +50,9 @@ def rollouts_gradual(trace: Trace) -> Finding:
                 if is_row([event.part("rolls").get(term) for term in TERMS], (int,) * len(TERMS)):
                     rollouts[job] = _Rollout(event)
             elif event.k == "roll" and (rollout := rollouts.get(job)) is not None:
-                wrong = rollout.step(
-                    event, running.running.get(job, {}), began if even else {}, steps_s[event.number("index")]
-                )
+                now_s = steps_s[event.number("index")]
+                skew_s = CLOCKS_S + DRIFT * (now_s - trace.events[0].t)
+                wrong = rollout.step(event, running.running.get(job, {}), began if even else {}, now_s, skew_s)
                 verdict.checked += "replaced" in event.f
                 if wrong:
                     verdict.violated(f"{wrong} (as applied by {life[0]})", rollout.submitted, event)
@@ -70,7 +71,9 @@ class _Rollout:
         self._replaced: dict[str, None] = {}
         self._promoted = False
 
-    def step(self, event: Event, running: Mapping[str, tuple[int, str]], began: Began, now_s: float) -> str:
+    def step(
+        self, event: Event, running: Mapping[str, tuple[int, str]], began: Began, now_s: float, skew_s: float
+    ) -> str:
         """What is wrong with a step that was taken at `now_s`, while this runs; "" if nothing is."""
         self._promoted = self._promoted or event.f.get("phase") == PROMOTED
         job, moved = event.text("job"), event.many("moved")
@@ -83,7 +86,7 @@ class _Rollout:
             return f"{len(self._replaced)} of {job} were replaced for {canary} canaries that nobody had promoted"
         surely, perhaps = (
             [name for name, (epoch, _) in running.items() if self._is_ready(name, epoch, now_s, began, doubt_s)]
-            for doubt_s in (CLOCKS_S, -CLOCKS_S)
+            for doubt_s in (skew_s, -skew_s)
         )
         left = len([name for name in perhaps if name not in stopped])
         if any(name in stopped for name in surely) and left < replicas - self._terms["unavailable_max"]:
