@@ -242,8 +242,8 @@ async def test_a_reused_process_id_is_never_signalled(rig: Rig) -> None:
         assert stranger.poll() is None
         assert not alive(record.pid)
         stranger.kill()
-    pidfd = os.pidfd_open(init)
-    linux_kill(pidfd)
+    linux_kill(os.pidfd_open(init))
+    await until(lambda: not alive(init), "the init ended, and with it its hold on the node's users")
 
 
 async def test_groups_of_nobody_are_removed_at_the_start(rig: Rig) -> None:

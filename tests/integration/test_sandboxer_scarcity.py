@@ -16,13 +16,13 @@ pytestmark = pytest.mark.root
 
 MIB = 1 << 20
 MACHINE_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-BUSY = " & ".join(["while :; do :; done"] * 2 * len(os.sched_getaffinity(0)))
-"""More at once than there are processors."""
+BUSY = ("taskset", "--cpu-list", str(min(os.sched_getaffinity(0))), "/bin/sh", "-c", "while :; do :; done")
+"""All on one processor: over several, shares also depend on how the kernel balances them against other programs."""
 
 
 async def test_processors_that_are_short_are_shared_as_they_were_booked(rig: Rig) -> None:
     for name, cpu in (("large", 1200), ("small", 300)):
-        await rig.client.start(assignment(f"default/{name}.0", "/bin/sh", "-c", BUSY, booked=Capacity(cpu, MIB, 9)))
+        await rig.client.start(assignment(f"default/{name}.0", *BUSY, booked=Capacity(cpu, MIB, 9)))
 
     async def used() -> tuple[int, int]:
         workloads = (await rig.client.usage()).workloads
