@@ -267,9 +267,10 @@ class Jobs:
         trace.emit("op", ph="invoke", value={}, **fields)
         try:
             applied = await work
-            if applied.result.code:  # for certain: what was granted before is answered again
-                result = applied.result
-                raise RefusedByState(result.code, result.message, result.hint)
+            if (result := applied.result).code:
+                # What was granted before is answered again, unless the job was collected since, and its answers too.
+                in_doubt = applied.in_doubt and result.code == "no-such-job"
+                raise RefusedByState(result.code, result.message, result.hint, in_doubt=in_doubt)
         except SkerryError as error:
             phase = "info" if error.outcome == "unknown" else "fail"
             trace.emit("op", ph=phase, value={}, code=error.code, **fields)
