@@ -39,6 +39,8 @@ CALM_ENTRIES: Final = 16
 """What it may commit meanwhile: batches still end and are tried again, but nobody asks for the same over and over."""
 CALM_LOOKS: Final = 12
 """How often it is watched until it is calm: where a quota lets few run at a time, others still await their turn."""
+DISKS_JUDGED_S: Final = 5.5
+"""Disks are judged every five seconds: so long after its disk was last slow, a leader may still hand over."""
 RECOVERY_S: Final = 80.0
 """Beyond a few leases: a storm's pause of a minute (DESIGN.md §6), late retransmissions, back-offs that run out."""
 POLL_S: Final = 0.25
@@ -172,6 +174,8 @@ class Phases:
 
         What clients asked for during a cut may arrive only now, all at once; it is over at the next look.
         """
+        if any(fault.kind == "slow-disk" for fault in self._plan.faults):
+            await asyncio.sleep(DISKS_JUDGED_S)
         before = self._terms()
         for _ in range(CALM_LOOKS):
             applied = self._applied()
