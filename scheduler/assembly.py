@@ -512,7 +512,9 @@ class Replica:
         )
 
     def _disk_alert(self) -> str:
-        """Whose disk is slow, as the leader sees it."""
+        """Report this replica's disk if it is full, else the slow disks that the leader sees."""
+        if self.driver.status().disk_full:
+            return f"the disk of replica {self.node} is full"
         return slow_disks_told(self.driver.core.slow_disks)
 
     def _leader(self) -> str | None:

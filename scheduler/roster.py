@@ -64,13 +64,19 @@ class Row(Struct, frozen=True, array_like=True):
 
 
 class Verdict(Struct, frozen=True):
-    """Whether writes can be committed now, how many more replicas may fail, and why in words."""
+    """The state of the quorum.
 
-    healthy: bool
+    Attributes:
+        available: Whether writes can be committed now.
+        survives: How many more replicas may fail before they cannot.
+        why: Why the cluster is unavailable; empty if it is available.
+    """
+
+    available: bool
     survives: int
     leader: str | None
     term: int
-    summary: str
+    why: str = ""
 
 
 _row_decoder = msgspec.msgpack.Decoder(Row)
@@ -175,14 +181,7 @@ def verdict(rows: Sequence[Row]) -> Verdict:
         return Verdict(False, 0, leader.id if leader else None, term, why)
     if leader.standing == Standing.SPLIT:
         return Verdict(False, 0, leader.id, term, "the replicas' states differ, no majority agrees: writes are halted")
-    summary = f"healthy; survives {survives} more {'loss' if survives == 1 else 'losses'}"
-    if learners := [row.id for row in rows if row.role == LEARNER]:
-        summary += f"; learning, without a vote: {', '.join(learners)}"
-    if wrong := [row.id for row in rows if row.standing == Standing.DIVERGED]:
-        summary += f"; fetching its state anew: {', '.join(wrong)}"
-    if silent := _silent(rows):
-        summary += f"; not reached: {', '.join(silent)}"
-    return Verdict(True, survives, leader.id, term, summary)
+    return Verdict(True, survives, leader.id, term)
 
 
 def _halves(rows: Sequence[Row], leader: Row | None) -> tuple[tuple[str, ...], ...]:
@@ -198,6 +197,8 @@ def _silent(rows: Sequence[Row]) -> list[str]:
 def _unhealthy(
     rows: Sequence[Row], halves: tuple[tuple[str, ...], ...], leader: str | None, following: Sequence[str]
 ) -> str:
+    if _silent(rows) and not any(row.term for row in rows):
+        return f"bootstrap is waiting for {', '.join(_silent(rows))}: a new cluster needs all of its initial replicas"
     voting = [row.id for row in rows if row.role not in (UNREACHABLE, LEARNER)]
     for half in halves:
         quorum, answer = majority(len(half)), sum(voter in voting for voter in half)

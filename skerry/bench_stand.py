@@ -165,7 +165,7 @@ class Stand:
                 status = await self.get(name, "/v1/status")
             except aiohttp.ClientError:
                 continue
-            if status.get("healthy"):
+            if status.get("available"):
                 return dict(status)
         return None
 

@@ -38,7 +38,7 @@ class View:
         fallback = None
         for replica in self._api.replicas:
             found = await self.get("/v1/status", replica=replica)
-            if found is not None and found.get("healthy"):
+            if found is not None and found.get("available"):
                 return found
             fallback = fallback or found
         return fallback
@@ -47,13 +47,13 @@ class View:
         """Who leads, and who is there, now."""
         status = await self.status() or {}
         agents = [node["id"] for node in status.get("nodes", ()) if isinstance(node, dict) and "id" in node]
-        leader = status.get("leader") if status.get("healthy") else None
+        leader = status.get("leader") if status.get("available") else None
         return Roles(leader, self._api.replicas, tuple(sorted(agents)))
 
     async def led(self) -> dict[str, Any] | None:
         """The status, if the cluster is healthy: it has a leader and a majority; else None."""
         status = await self.status()
-        return status if status is not None and status.get("healthy") and status.get("leader") else None
+        return status if status is not None and status.get("available") and status.get("leader") else None
 
     async def steady(self) -> dict[str, Any] | None:
         """The same if every replica answers, too."""

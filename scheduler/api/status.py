@@ -1,16 +1,20 @@
-"""Status: how the cluster is, even when it cannot decide anything.
+"""Report cluster health, with or without a quorum.
 
-Owns: the status document (keys of DESIGN.md §13).  Must not know: how rows come about.
+The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from cluster.http import Call
+from raft.status import LEARNER, Standing
 from scheduler.api.nodes import join_all
 from scheduler.api.services import Services, holders, in_parts
-from scheduler.roster import Row, verdict
+from scheduler.roster import UNREACHABLE, Row, Verdict, verdict
+
+NAMES_PER_ALERT_MAX = 5
 
 
 class Status:
@@ -26,20 +30,64 @@ class Status:
         """
         rows = await self._services.rows(digest=True)
         found = verdict(rows)
-        nodes = join_all(self._services.state.nodes(), holders(rows))
+        affected: dict[str, list[str]] = {}
+
+        def checked(node: dict[str, Any]) -> dict[str, Any]:
+            for problem in node_problems(node):
+                affected.setdefault(problem, []).append(node["id"])
+            return node
+
+        nodes = await in_parts(map(checked, join_all(self._services.state.nodes(), holders(rows))))
+        alerts = [
+            *replica_alerts(rows, found),
+            *(alert("node", names, problem) for problem, names in affected.items()),
+        ]
+        health = "unavailable" if not found.available else "degraded" if alerts else "healthy"
+        tolerance = f"survives {found.survives} more replica {'failure' if found.survives == 1 else 'failures'}"
         return {
             "v": 1,
-            "summary": found.summary,
-            "healthy": found.healthy,
+            "summary": f"{health}; {found.why or tolerance}",
+            "health": health,
+            "healthy": health == "healthy",
+            "available": found.available,
             "survives": found.survives,
-            "why": "" if found.healthy else found.summary,
+            "why": found.why,
             "leader": found.leader,
             "term": found.term,
             "answered_by": self._services.node,
-            "alerts": list(dict.fromkeys(line for row in rows for line in row.alert.splitlines())),
+            "alerts": alerts,
             "replicas": [_row(row) for row in rows],
-            "nodes": await in_parts(nodes),
+            "nodes": nodes,
         }
+
+
+def alert(noun: str, names: Sequence[str], problem: str) -> str:
+    """Format one alert of bounded length, such as ``nodes a1, a2: disconnected``."""
+    more = f" and {len(names) - NAMES_PER_ALERT_MAX} more" if len(names) > NAMES_PER_ALERT_MAX else ""
+    return f"{noun}{'s' * (len(names) > 1)} {', '.join(names[:NAMES_PER_ALERT_MAX])}{more}: {problem}"
+
+
+def node_problems(node: dict[str, Any]) -> Iterator[str]:
+    """Yield the problems of one node, given its API document. Nodes with the same problem share an alert."""
+    if node["state"] == "lost":
+        yield "lost (if gone for good, use `skerry node rm`)"
+    elif not node["connected"]:
+        yield "disconnected"
+
+
+def replica_alerts(rows: Sequence[Row], quorum: Verdict) -> Iterator[str]:
+    """Yield an alert for each impaired replica, then the alerts that the replicas raised themselves."""
+    voters = {voter for row in rows if row.id == quorum.leader for half in row.halves for voter in half}
+    for row in rows:
+        if row.role == UNREACHABLE:
+            yield f"replica {row.id}: unreachable"
+        elif row.standing == Standing.DIVERGED:
+            yield f"replica {row.id}: diverged, restoring its state from a snapshot"
+        elif row.role == LEARNER and row.id in voters:
+            yield f"replica {row.id}: catching up, cannot vote yet"
+        elif quorum.available and (row.leader, row.term) != (quorum.leader, quorum.term):
+            yield f"replica {row.id}: not following the leader {quorum.leader}"
+    yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
 
 
 def _row(row: Row) -> dict[str, Any]:

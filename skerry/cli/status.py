@@ -6,10 +6,8 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_json, print_table, target_options
+from skerry.cli.common import Target, call, print_json, print_table, shown, target_options
 from skerry.errors import FAILED, OK
-
-NODES_NAMED = 5
 
 
 @click.command()
@@ -17,20 +15,16 @@ NODES_NAMED = 5
 def status(target: Target) -> int:
     """Show the cluster's health: one sentence first, then replicas and nodes.
 
-    Exits 1 when the cluster has no quorum.
+    The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
+    unavailable (it accepts no writes). Exits 1 when it is unavailable.
     """
     answer = call(target, lambda client: client.status())
     if target.output == "json":
         print_json(answer)
     else:
-        print(answer.get("summary") or ("healthy" if answer["healthy"] else "not healthy"))
-        for alert in answer.get("alerts", ()):
-            print(f"alert: {alert}")
-        if lost := [node["id"] for node in answer["nodes"] if node["state"] == "lost"]:
-            named = ", ".join(lost[:NODES_NAMED] + ["…"] * (len(lost) > NODES_NAMED))
-            print(
-                f"{len(lost)} of {len(answer['nodes'])} nodes lost: {named}; one that is gone for good: skerry node rm"
-            )
+        print(answer["summary"])
+        for alert in answer["alerts"]:
+            print(f"alert: {shown(alert)}")
         print()
         columns = (
             "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",
@@ -42,16 +36,21 @@ def status(target: Target) -> int:
         print_table(
             ("node", "state", "owner", "session", "isolation"),
             [
-                [n["id"], n["state"], n.get("owner"), n.get("session"), _isolation(n.get("isolation") or {})]
+                [n["id"], _node_state(n), n.get("owner"), n.get("session"), _isolation(n.get("isolation") or {})]
                 for n in answer["nodes"]
             ],
         )
-    return OK if answer["healthy"] else FAILED
+    return OK if answer["available"] else FAILED
 
 
 def _known(row: dict[str, Any]) -> dict[str, Any]:
     """What there is to show of a replica: of one that did not answer, nothing else is known."""
     return {"id": row["id"], "role": row["role"]} if row["role"] == "unreachable" else row
+
+
+def _node_state(node: dict[str, Any]) -> str:
+    state: str = node["state"]
+    return state if node["connected"] or state == "lost" else "disconnected"
 
 
 def _isolation(isolation: dict[str, str]) -> str:

@@ -176,7 +176,7 @@ class Supervisor:
 
     async def _leader(self) -> str | None:
         status = await self._status()
-        return status.get("leader") if status.get("healthy") else None
+        return status.get("leader") if status.get("available") else None
 
     async def _nodes_ready(self) -> bool:
         nodes = (await self._status()).get("nodes", ())

@@ -67,7 +67,11 @@ async def test_status_has_the_keys_of_the_contract_and_equal_digests(shared: Rep
     await shared.submit("one", via="n1")
     status = await shared.call("GET", "/v1/status", via="n2")
     assert {"healthy", "survives", "leader", "term", "replicas", "nodes", "summary"} <= set(status)
-    assert (status["healthy"], status["survives"], status["summary"]) == (True, 1, "healthy; survives 1 more loss")
+    assert (status["available"], status["survives"], status["summary"]) == (
+        True,
+        1,
+        "healthy; survives 1 more replica failure",
+    )
     for row in status["replicas"]:
         assert {"id", "role", "term", "commit_index", "applied_index", "digest"} <= set(row)
         assert row["program"] == program()
@@ -158,7 +162,7 @@ async def test_without_a_quorum_status_answers_quickly_and_writes_are_refused_ho
     started = time.monotonic()
     status = await cluster.call("GET", "/v1/status", via=leader)
     assert time.monotonic() - started < 1.0
-    assert status["healthy"] is False
+    assert status["available"] is False
     assert "no quorum" in status["why"]
     with pytest.raises(Answered) as caught:
         await cluster.submit("alone", via=leader)

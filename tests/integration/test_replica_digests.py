@@ -67,7 +67,7 @@ async def one_state(cluster: ReplicaCluster, via: str) -> dict[str, Any]:
     async def same() -> dict[str, Any] | None:
         status = await cluster.call("GET", "/v1/status", via=via)
         rows = status["replicas"]
-        well = status["healthy"] and all(row.get("state") == "ok" for row in rows)
+        well = status["available"] and all(row.get("state") == "ok" for row in rows)
         return status if well and len({(row["applied_index"], row["digest"]) for row in rows}) == 1 else None
 
     found: dict[str, Any] = await cluster.until(same, 20)
@@ -116,7 +116,7 @@ async def test_without_a_majority_nothing_is_written_and_it_is_said(tmp_path: Pa
         assert (caught.value.code, caught.value.outcome) == ("state-diverged", "not-done")
         assert caught.value.problem["hint"]
         status = await cluster.call("GET", "/v1/status", via=leader)
-        assert not status["healthy"]
+        assert not status["available"]
         assert "no majority agrees" in status["why"]
         assert {row["state"] for row in status["replicas"]} == {"split"}
         assert len(status["alerts"]) == 1

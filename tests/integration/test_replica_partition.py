@@ -76,7 +76,7 @@ async def test_a_cut_off_leader_never_answers_success_for_what_later_vanishes(cl
     await minority
     assert "ok" not in outcomes.values()
     status = await cluster.call("GET", "/v1/status", via=leader)
-    assert status["healthy"] is False
+    assert status["available"] is False
     cluster.heal()
     await cluster.whole()
     for via in cluster.names:

@@ -48,7 +48,7 @@ def configurations(directory: Path, node: str) -> list[str]:
 
 async def row(cluster: ReplicaCluster, name: str, *, via: str) -> dict[str, Any]:
     status = await cluster.call("GET", "/v1/status", via=via)
-    return next(each for each in status["replicas"] if each["id"] == name) | {"healthy": status["healthy"]}
+    return next(each for each in status["replicas"] if each["id"] == name) | {"available": status["available"]}
 
 
 async def has_all(cluster: ReplicaCluster, name: str, jobs: set[str]) -> bool:
@@ -87,7 +87,7 @@ async def test_a_replica_that_lost_its_directory_has_no_vote_learns_and_becomes_
 
     await cluster.until(was_asked_for_its_vote)
     left = await row(cluster, "n2", via="n2")
-    assert (left["healthy"], left["term"]) == (False, term), "n2 and an empty n3 elect nobody"
+    assert (left["available"], left["term"]) == (False, term), "n2 and an empty n3 elect nobody"
 
     await cluster.start("n1")
     leader = await cluster.whole()

@@ -69,6 +69,6 @@ def test_a_leader_whose_disk_hangs_renews_nothing_and_no_workload_notices(seed: 
         cluster.until(lambda: len(cluster.running()) == 3)
         world.run_for(1.0)
         status = cluster.call("GET", "/v1/status")
-        assert status["healthy"]
+        assert status["available"]
         assert len({row["applied_index"] for row in status["replicas"]}) == 1
         assert not world.loop.failures

@@ -177,7 +177,7 @@ class ReplicaCluster:
                 status = await self.call("GET", "/v1/status", via=name)
             except (OSError, aiohttp.ClientError, Answered):
                 continue
-            if status["healthy"]:
+            if status["available"]:
                 return str(status["leader"])
         return None
 

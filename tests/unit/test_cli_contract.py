@@ -216,18 +216,26 @@ def test_a_run_that_was_left_out_is_not_told_as_the_last_one(monkeypatch, capsys
 
 def test_of_a_replica_that_does_not_answer_nothing_is_said_to_be_well(monkeypatch, capsys):
     rest = {"term": 0, "commit_index": 0, "applied_index": 0, "digest": "", "state": "ok", "election_timeout_ms": 0}
-    answer = {"healthy": True, "replicas": [{"id": "n1", "role": "unreachable", **rest}], "nodes": []}
+    answer = {
+        "available": True,
+        "summary": "",
+        "alerts": [],
+        "replicas": [{"id": "n1", "role": "unreachable", **rest}],
+        "nodes": [],
+    }
     monkeypatch.setattr("skerry.cli.status.call", lambda target, ask: answer)
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
     assert capsys.readouterr().out.splitlines()[3].split() == ["n1", "unreachable", *"-------"]
 
 
-def test_lost_nodes_are_told_before_the_tables(monkeypatch, capsys):
-    nodes = [{"id": f"a{number}", "state": "lost" if number < 7 else "ready"} for number in range(9)]
-    answer = {"healthy": True, "summary": "healthy", "replicas": [], "nodes": nodes}
+def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkeypatch, capsys):
+    nodes = [{"id": "a1", "state": "ready", "connected": False}]
+    answer = {"available": True, "summary": "degraded", "alerts": ["trouble"], "replicas": [], "nodes": nodes}
     monkeypatch.setattr("skerry.cli.status.call", lambda target, ask: answer)
     assert root.run(["status", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
-    assert capsys.readouterr().out.splitlines()[1].startswith("7 of 9 nodes lost: a0, a1, a2, a3, a4, …;")
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:2] == ["degraded", "alert: trouble"]
+    assert lines[-1].split()[:2] == ["a1", "disconnected"]
 
 
 @pytest.mark.parametrize("request_id", [None, "r-1"])

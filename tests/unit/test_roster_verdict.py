@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 from msgspec.structs import replace
 
 from cluster.errors import PeerUnreachable
+from scheduler.api.status import alert, replica_alerts
 from scheduler.roster import Roster, Row, verdict
 
 
@@ -16,36 +18,34 @@ def row(name: str, role: str = "follower", term: int = 4, leader: str | None = "
 
 def test_three_of_three_survive_one_loss() -> None:
     found = verdict([row("n1", "leader"), row("n2"), row("n3")])
-    assert (found.healthy, found.survives, found.leader, found.term) == (True, 1, "n1", 4)
-    assert found.summary == "healthy; survives 1 more loss"
+    assert (found.available, found.survives, found.leader, found.term) == (True, 1, "n1", 4)
 
 
-def test_two_of_three_survive_none_and_name_the_silent_one() -> None:
+def test_two_of_three_survive_none() -> None:
     found = verdict([row("n1", "leader"), row("n2"), Row("n3", "unreachable")])
-    assert (found.healthy, found.survives) == (True, 0)
-    assert found.summary == "healthy; survives 0 more losses; not reached: n3"
+    assert (found.available, found.survives) == (True, 0)
 
 
 def test_a_lone_leader_is_no_quorum() -> None:
     found = verdict([row("n1", "leader"), Row("n2", "unreachable"), Row("n3", "unreachable")])
-    assert not found.healthy
-    assert found.summary.startswith("no quorum: 1 of 3 replicas answer, 2 are needed")
+    assert not found.available
+    assert found.why.startswith("no quorum: 1 of 3 replicas answer, 2 are needed")
 
 
 def test_a_deposed_leader_of_an_older_term_does_not_count() -> None:
     found = verdict([row("n1", "leader", 4), row("n2", "leader", 5, "n2"), row("n3", "follower", 5, "n2")])
-    assert (found.healthy, found.leader, found.term, found.survives) == (True, "n2", 5, 0)
+    assert (found.available, found.leader, found.term, found.survives) == (True, "n2", 5, 0)
 
 
 def test_an_election_is_said_to_be_one() -> None:
     found = verdict([row("n1", "candidate", 5, None), row("n2", term=4), row("n3", term=4)])
-    assert (found.healthy, found.leader) == (False, None)
-    assert "election" in found.summary
+    assert (found.available, found.leader) == (False, None)
+    assert "election" in found.why
 
 
 def test_a_single_replica_is_healthy_alone() -> None:
     found = verdict([row("n1", "leader")])
-    assert (found.healthy, found.survives) == (True, 0)
+    assert (found.available, found.survives) == (True, 0)
 
 
 def test_a_learner_follows_and_counts_for_nothing() -> None:
@@ -53,25 +53,24 @@ def test_a_learner_follows_and_counts_for_nothing() -> None:
     for voters in (("n1", "n2", "n3"), ("n1", "n2")):
         leading = replace(row("n1", "leader"), halves=(voters,))
         found = verdict([leading, row("n2"), row("n3", "learner")])
-        assert (found.healthy, found.survives) == (True, 0)
-        assert found.summary == "healthy; survives 0 more losses; learning, without a vote: n3"
+        assert (found.available, found.survives) == (True, 0)
         found = verdict([leading, Row("n2", "unreachable"), row("n3", "learner")])
-        assert (found.healthy, found.survives) == (False, 0)
-        assert found.summary.startswith(f"no quorum: 1 of {len(voters)}")
+        assert (found.available, found.survives) == (False, 0)
+        assert found.why.startswith(f"no quorum: 1 of {len(voters)}")
 
 
 def test_while_a_configuration_is_joint_both_sets_of_voters_must_survive() -> None:
     leading = replace(row("n1", "leader"), halves=(("n1", "n2", "n3"), ("n1", "n2")))
     assert verdict([leading, row("n2"), row("n3")]).survives == 0
     found = verdict([leading, Row("n2", "unreachable"), row("n3")])
-    assert not found.healthy
-    assert "1 of 2 voters answer, 2 are needed" in found.summary
+    assert not found.available
+    assert "1 of 2 voters answer, 2 are needed" in found.why
 
 
 def test_without_a_leader_the_voters_are_those_of_whoever_knows_most() -> None:
     knows = replace(row("n1", "pre-candidate", leader=None), halves=(("n1", "n2", "n3"),))
     found = verdict([knows, Row("n2", "unreachable"), replace(row("n3", "learner", 0, None), halves=())])
-    assert found.summary == "no quorum: 1 of 3 replicas answer, 2 are needed; not reached: n2"
+    assert found.why == "no quorum: 1 of 3 replicas answer, 2 are needed; not reached: n2"
 
 
 def test_five_survive_two() -> None:
@@ -117,3 +116,29 @@ async def test_a_silent_member_is_shown_as_unreachable_and_others_as_they_say() 
     held = await own("n1").sessions(known=[], timeout_s=1)
     assert held == {"n1": {"a-n1": (0, 0)}, "n2": {"a-n2": (0, 0)}}, "who does not answer says nothing"
     assert told == [("n1", ("a-n1",))], "who is asked need not ask back"
+
+
+@pytest.mark.parametrize(
+    ("third", "expected"),
+    [
+        (row("n3"), []),
+        (Row("n3", "unreachable"), ["replica n3: unreachable"]),
+        (row("n3", "pre-candidate", leader=None), ["replica n3: not following the leader n1"]),
+        (row("n3", "learner"), ["replica n3: catching up, cannot vote yet"]),
+        (replace(row("n3"), standing="diverged"), ["replica n3: diverged, restoring its state from a snapshot"]),
+        (replace(row("n3"), alert="disk full"), ["disk full"]),
+    ],
+)
+def test_impaired_replica_raises_an_alert(third: Row, expected: list[str]) -> None:
+    rows = [replace(row("n1", "leader"), halves=(("n1", "n2", "n3"),)), row("n2"), third]
+    assert list(replica_alerts(rows, verdict(rows))) == expected
+
+
+def test_alert_names_a_bounded_number_of_nodes() -> None:
+    assert alert("node", list("abcdefg"), "lost") == "nodes a, b, c, d, e and 2 more: lost"
+
+
+def test_bootstrap_names_the_missing_replica() -> None:
+    found = verdict([Row("n1", "follower"), Row("n2", "follower"), Row("n3", "unreachable")])
+    assert not found.available
+    assert found.why.startswith("bootstrap is waiting for n3:")

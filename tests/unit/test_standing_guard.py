@@ -125,13 +125,12 @@ def rows(*standings: Standing) -> list[Row]:
     ]
 
 
-def test_status_says_who_fetches_its_state_and_when_writes_are_halted() -> None:
+def test_cluster_is_available_with_one_diverged_replica_but_not_when_split() -> None:
     found = verdict(rows(Standing.OK, Standing.DIVERGED, Standing.OK))
-    assert (found.healthy, found.survives) == (True, 1), "its log and vote count"
-    assert "fetching its state anew: n2" in found.summary
+    assert (found.available, found.survives) == (True, 1), "its log and vote count"
     found = verdict(rows(Standing.SPLIT, Standing.SPLIT, Standing.SPLIT))
-    assert not found.healthy
-    assert "no majority agrees" in found.summary
+    assert not found.available
+    assert "no majority agrees" in found.why
 
 
 def test_a_replica_without_a_state_to_use_is_not_ready() -> None:
