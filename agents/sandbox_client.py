@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from math import inf
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -22,7 +21,6 @@ from msgspec import Struct
 from agents.sandbox_channel import Channel, SocketChannel
 from agents.sandbox_launch import CONNECT_TIMEOUT_S, SandboxerOptions, SandboxerUnavailable, open_socket
 from agents.sandboxer import protocol
-from cluster.deadlines import Deadlines
 from raft.errors import SkerryError
 from scheduler.model import Exit
 from scheduler.session import Assignment
@@ -166,7 +164,6 @@ class SandboxClient:
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._next_id = 1
-        self._deadlines = Deadlines()
         self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(EVENTS_MAX)
         self._gone: str | None = None
         self.hello: SandboxerHello
@@ -277,7 +274,7 @@ class SandboxClient:
         """End the sandboxer: with `stop_workloads` all workloads stop (grace, then kill) and every cgroup,
         namespace and socket is removed first; without, `keep` workloads run on and `stop` ones die with it.
         """  # fmt: skip
-        await self._request("shutdown", timeout_s=inf, stop_workloads=stop_workloads)
+        await self._request("shutdown", timeout_s=None, stop_workloads=stop_workloads)
 
     async def events(self) -> AsyncIterator[WorkloadEvent]:
         """Events in order, from the connection on; ends with `SandboxerGone`."""
@@ -292,7 +289,7 @@ class SandboxClient:
         """Leave; the sandboxer and its workloads go on."""
         self._end("closed by this agent")
 
-    async def _request(self, op: str, *, timeout_s: float = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:
+    async def _request(self, op: str, *, timeout_s: float | None = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:
         if self._gone is not None:
             raise SandboxerGone(self._gone)
         number = self._next_id
@@ -304,7 +301,7 @@ class SandboxClient:
         self._waiting[number] = future
         self._channel.send(message)
         try:
-            with self._deadlines.within(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 answer = await future
         except TimeoutError:
             raise SandboxerGone(f"the sandboxer did not answer {op} within {timeout_s} s") from None

@@ -12,14 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from math import inf
 from typing import Any, Protocol
 
 import structlog
 
 from agents import lease
 from agents.errors import BadFrame, SessionLost, SessionRejected, sole
-from cluster.deadlines import Deadlines
 from cluster.network import Channel, ChannelClosed, Client, DialRefused
 from raft.errors import ProtocolViolation
 from raft.messages import UNREADABLE
@@ -131,7 +129,6 @@ class Session:
         self._peer = peer
         self._host = host
         self._tracer = tracer
-        self._deadlines = Deadlines()
         self._sent_ns: dict[int, int] = {}
         self._confirmed_ns = 0
         self.lease_ms = 0
@@ -237,7 +234,7 @@ class Session:
                 await self._send(status)
             due_s = self._host.status_due_in(loop.time())
             try:
-                with self._deadlines.within(inf if due_s is None else due_s):
+                async with asyncio.timeout(due_s):
                     await self._host.news.wait()
             except TimeoutError:
                 continue
@@ -276,7 +273,7 @@ class Session:
         if m:
             self._tracer.emit("send", m=m, to=self._replica or self._peer, type=type(message).__name__, bytes=len(data))
         try:
-            with self._deadlines.within(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._channel.send_bytes(data)
         except TimeoutError:
             raise SessionLost(f"{self._peer} takes nothing for {timeout_s:g} s") from None

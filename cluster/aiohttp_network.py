@@ -12,13 +12,12 @@ import socket
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from struct import Struct
-from typing import Any, cast
+from typing import Any
 
 import aiohttp
 from aiohttp import web
 from yarl import URL
 
-from cluster.connection import Shortcut, WholeResponse
 from cluster.errors import NotFound
 from cluster.network import (
     BROKEN,
@@ -33,7 +32,7 @@ from cluster.network import (
     OnKnock,
 )
 from cluster.problems import problem_answer, problem_of
-from cluster.socket_requests import SocketRequest
+from cluster.socket_requests import SocketRequest, web_response
 from cluster.sockets import Handler, Listener, listen
 from raft.errors import ProtocolViolation
 
@@ -261,8 +260,7 @@ class AiohttpNetwork:
     ) -> Listener:
         """Serve a port; raises PortInUse or ListenFailed."""
         sockets = sockets or {}
-        shortcut = Shortcut(api, sockets) if api is not None else None
-        return await listen(handling(sockets, api), address, key=key, limits=limits, shortcut=shortcut)
+        return await listen(handling(sockets, api), address, key=key, limits=limits)
 
 
 def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> Handler:
@@ -277,10 +275,10 @@ def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> 
             if taken.response is not None:
                 return taken.response
             assert answer is not None, "who gives no answer has accepted"
-            return cast(web.StreamResponse, WholeResponse(answer))
+            return web_response(answer)
         if api is not None:
             return await _answered(SocketRequest(request, path), api)
-        return cast(web.StreamResponse, WholeResponse(_nothing_here(path, list(sockets))))
+        return web_response(_nothing_here(path, list(sockets)))
 
     return handle
 
@@ -294,7 +292,7 @@ async def _answered(request: SocketRequest, api: Application) -> web.StreamRespo
         request.abort()
     if request.response is None:
         assert answer is not None, "who gives no answer has begun one"
-        return cast(web.StreamResponse, WholeResponse(answer))
+        return web_response(answer)
     if answer is not None:
         request.abort()
     return request.response

@@ -1,59 +1,30 @@
-"""Waiting for something to happen, or for a while.
-
-Owns: one waiter's wait.  Must not know: what rings.
-"""
+"""Wake a periodic loop before its interval has passed."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from math import inf
 
-_LATE_S = 0.001
-"""uvloop's timers count whole milliseconds: one that ends too early has its waiter come back until it is time."""
+_TIMER_SLACK_S = 0.001
+"""uvloop rounds timers to whole milliseconds. A timer that fires early would make the caller spin."""
 
 
 class Bell:
-    """Wakes one task when it is rung; what rang while nobody waited counts for the next wait.
-
-    ``asyncio.timeout`` around an ``asyncio.Event`` says the same and costs four times as much, as each time-out
-    cancels a task; and each wait for an event asks for the running loop, which costs a system call.
-    """
-
-    __slots__ = ("_loop", "_rung", "_waiter")
+    """An `asyncio.Event` for one waiting task that clears itself after each wait."""
 
     def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._rung = False
-        self._waiter: asyncio.Future[None] | None = None
+        self._event = asyncio.Event()
 
     def ring(self) -> None:
-        """Wake who waits."""
-        self._rung = True
-        _wake(self._waiter)
+        """End the current wait, or the next one if no task is waiting."""
+        self._event.set()
 
     async def wait(self, timeout_s: float = inf) -> bool:
-        """Whether it was rung within `timeout_s` (inf = however long it takes), or since the last wait.
-
-        One task at a time.
-        """
-        assert self._waiter is None, "two wait for one bell"
-        if not self._rung:
-            loop = self._loop or asyncio.get_running_loop()
-            self._loop = loop
-            self._waiter = loop.create_future()
-            timer = None
-            if timeout_s < inf:
-                timer = loop.call_later(timeout_s and timeout_s + _LATE_S, _wake, self._waiter)
-            try:
-                await self._waiter
-            finally:
-                if timer is not None:
-                    timer.cancel()
-                self._waiter = None
-        rung, self._rung = self._rung, False
-        return rung
-
-
-def _wake(waiter: asyncio.Future[None] | None) -> None:
-    if waiter is not None and not waiter.done():
-        waiter.set_result(None)
+        """Wait up to `timeout_s` seconds and return whether the event was set."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None if timeout_s == inf else timeout_s and timeout_s + _TIMER_SLACK_S):
+                await self._event.wait()
+        was_set = self._event.is_set()
+        self._event.clear()
+        return was_set

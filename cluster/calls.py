@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from cluster.deadlines import Deadlines
 from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
 from cluster.framing import REQUEST_BYTES_MAX, Answer, Failure, Request, first_request
 from cluster.links import PeerLink
@@ -69,14 +68,13 @@ class Calls:
         self._pending: dict[int, Pending] = {}
         self._serving: dict[int, asyncio.Task[None]] = {}
         self._served = 0
-        self._deadlines = Deadlines()
 
     # ---- asking -----------------------------------------------------------------------
 
     async def request(self, link: PeerLink, method: str, body: bytes, *, timeout_s: float) -> bytes:
         """The peer's answer; raises PeerNotReached, PeerUnreachable or PeerError."""
         assert len(body) <= REQUEST_BYTES_MAX, "a request's body is bounded by its maker"
-        loop, left_s = self._deadlines.loop, timeout_s
+        loop, left_s = asyncio.get_running_loop(), timeout_s
         if link.session is None:
             began_s = loop.time()
             if not await link.wait_up(min(timeout_s, LINK_PATIENCE_S)):
@@ -90,7 +88,7 @@ class Calls:
             request = Request(number, method, max(1, int(left_s * 1000)), body, quiet, link.peer_ns(left_s))
             if not link.send_call(request):
                 raise not_reached(link.peer, method, "too many requests wait already")
-            with self._deadlines.within(left_s):
+            async with asyncio.timeout(left_s):
                 return await pending.future
         except TimeoutError:
             if link.outbox.cancel_request(number):
@@ -134,7 +132,7 @@ class Calls:
             return
         self._served = number = self._served + 1
         serving = self._serve_one(number, peer, request)
-        self._serving[number] = self._deadlines.loop.create_task(serving, name=f"serve {request.method}")
+        self._serving[number] = asyncio.create_task(serving, name=f"serve {request.method}")
 
     async def close(self) -> None:
         """Stop serving; requests in progress are abandoned."""
@@ -151,7 +149,7 @@ class Calls:
 
     async def _result(self, peer: str, request: Request) -> Answer | Failure:
         try:
-            with self._deadlines.within(request.timeout_ms / 1000):
+            async with asyncio.timeout(request.timeout_ms / 1000):
                 body = await self._serve(peer, request.method, request.body)
             if len(body) > REQUEST_BYTES_MAX:
                 raise SkerryError(f"the answer to {request.method} has {len(body)} bytes, over {REQUEST_BYTES_MAX}")

@@ -116,9 +116,3 @@ class TooManyRequests(SkerryError):
 
     code = "too-many-requests"
     retryable = True
-
-
-class LinkRefused(SkerryError):
-    """A hello was refused; `details["refusal"]` is one of the codes of `cluster.framing`."""
-
-    code = "link-refused"

@@ -6,14 +6,11 @@ Must not know: routes, or when a request is answered (`connection`).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from aiohttp import HttpVersion11, web
-from aiohttp.http import RawRequestMessage, StreamWriter
-from aiohttp.streams import EMPTY_PAYLOAD
 
-from cluster.stream_requests import WholeRequest
+from cluster.network import Answer
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -73,7 +70,10 @@ class SocketRequest:
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> SocketOutflow:
         """Answer 200, the body follows."""
-        self.response = await _begin(self._request, media, headers, length)
+        response = web.StreamResponse(headers={"Content-Type": media, **headers})
+        response.content_length = length
+        await response.prepare(self._request)
+        self.response = response
         return SocketOutflow(self.response)
 
     def abort(self) -> None:
@@ -82,42 +82,7 @@ class SocketRequest:
             self._request.transport.abort()
 
 
-class ArrivedRequest(WholeRequest):
-    """An HTTP request that came with all of its body; satisfies `cluster.network.Request`.
-
-    aiohttp's own object is made for the few that are answered piece by piece.
-    """
-
-    def __init__(self, connection: web.RequestHandler, message: RawRequestMessage, body: bytes) -> None:
-        super().__init__(message.method, message.path, message.headers, body)
-        self.response: web.StreamResponse | None = None
-        self._connection = connection
-        self._message = message
-
-    def header(self, name: str) -> str:
-        """A header; "" if it is not there."""
-        return self._headers.get(name, "")  # knows no case
-
-    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> SocketOutflow:
-        """Answer 200, the body follows."""
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None, "requests are answered by tasks"
-        writer = StreamWriter(self._connection, loop)
-        request = web.BaseRequest(self._message, EMPTY_PAYLOAD, self._connection, writer, task, loop)
-        self.response = await _begin(request, media, headers, length)
-        return SocketOutflow(self.response)
-
-    def abort(self) -> None:
-        """End the connection."""
-        if self._connection.transport is not None:
-            self._connection.transport.abort()
-
-
-async def _begin(
-    request: web.BaseRequest, media: str, headers: Mapping[str, str], length: int | None
-) -> web.StreamResponse:
-    response = web.StreamResponse(headers={"Content-Type": media, **headers})
-    if length is not None:
-        response.content_length = length
-    await response.prepare(request)
-    return response
+def web_response(answer: Answer) -> web.Response:
+    """Convert a complete response to aiohttp's type."""
+    media = {"Content-Type": answer.media} if answer.body else {}
+    return web.Response(status=answer.status, body=answer.body, headers={**media, **answer.headers})

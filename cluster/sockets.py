@@ -13,13 +13,15 @@ import asyncio
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import cast
 
 from aiohttp import web
 
-from cluster.connection import Connection, Shortcut
-from cluster.errors import ConfigError, ListenFailed, PortInUse
+from cluster.errors import BadRequest, ConfigError, ListenFailed, PortInUse
 from cluster.network import ListenLimits
+from cluster.problems import problem_answer, problem_of
+from cluster.socket_requests import web_response
 
 SWEEP_S = 0.5
 SHUTDOWN_S = 1.0
@@ -38,6 +40,52 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+class Connection(web.RequestHandler):
+    """An aiohttp server connection with the bookkeeping that `Listener` needs to close idle connections.
+
+    Attributes:
+        active: Number of requests in progress.
+        served: Whether any request has arrived.
+        idle_since: Loop time at which the listener first saw the connection idle, or None.
+        was_cut: Whether the listener has aborted the connection.
+    """
+
+    def __init__(self, server: web.Server, limits: ListenLimits) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # documented by aiohttp, but missing from its annotation
+            keepalive_timeout=limits.idle_timeout_s,
+            auto_decompress=False,  # an unauthenticated client could send a decompression bomb
+            max_line_size=limits.line_bytes_max,
+            max_field_size=limits.header_bytes_max,
+            max_headers=limits.headers_max,
+        )
+        self.active = 0
+        self.served = False
+        self.idle_since: float | None = None
+        self.was_cut = False
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        """Report a malformed request as an RFC 9457 problem document."""
+        response = super().handle_error(request, status, exc, message)
+        if status != HTTPStatus.BAD_REQUEST or not message:
+            return response
+        why = message.partition("\n")[0].partition(". ")[0].rstrip(":.")
+        error = BadRequest(f"the request cannot be read: {why}", hint="send HTTP/1.1 as RFC 9112 has it")
+        response = web_response(problem_answer(problem_of(error, None)))
+        response.force_close()
+        return response
+
+    def cut(self) -> None:
+        """Abort the connection, discarding unsent data."""
+        self.was_cut = True
+        if self.transport is not None:
+            self.transport.abort()
+
+
 class _Refuser(asyncio.Protocol):
     """Closes a connection that is one too many."""
 
@@ -52,7 +100,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 class Listener:
     """A port that is served by a handler, within limits; made by `listen`."""
 
-    def __init__(self, handler: Handler, limits: ListenLimits, shortcut: Shortcut | None = None) -> None:
+    def __init__(self, handler: Handler, limits: ListenLimits) -> None:
         self.address = ""
         self.port = 0
         self.refused = 0
@@ -60,7 +108,6 @@ class Listener:
         self._server: asyncio.Server | None = None
         self._sweeper: asyncio.Task[None] | None = None
         self._handler = handler
-        self._shortcut = shortcut
         self._web = web.Server(self._handle)
 
     async def start(self, address: str, key: str) -> None:
@@ -82,8 +129,6 @@ class Listener:
         if self._server is not None:
             self._server.close()
         self._web.pre_shutdown()
-        if self._shortcut is not None:
-            await self._shortcut.close(SHUTDOWN_S)
         await self._web.shutdown(SHUTDOWN_S)
         self._sweeper = self._server = None
 
@@ -96,7 +141,7 @@ class Listener:
         if len(self._web.connections) >= self._limits.connections_max and not self._make_room():
             self.refused += 1
             return _Refuser()
-        return Connection(self._web, self._limits, self._shortcut)
+        return Connection(self._web, self._limits)
 
     def _make_room(self) -> bool:
         """Cut the oldest connection without a request: to hold some takes no token, and would keep all others out."""
@@ -111,7 +156,7 @@ class Listener:
         return cast(list[Connection], self._web.connections)  # only `_protocol` makes them
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Has a request answered that did not take the short way."""
+        """Run the handler, marking the connection as busy meanwhile."""
         connection = request.protocol
         assert isinstance(connection, Connection), "only `_protocol` makes them"
         connection.active += 1
@@ -138,9 +183,7 @@ class Listener:
                     connection.cut()
 
 
-async def listen(
-    handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None, shortcut: Shortcut | None = None
-) -> Listener:
+async def listen(handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None) -> Listener:
     """Have `handler` answer on ``host:port``; port 0 lets the kernel choose.
 
     Args:
@@ -148,13 +191,12 @@ async def listen(
         address: where.
         key: the setting it comes from, for the errors.
         limits: bounds of the port.
-        shortcut: answers requests that arrive whole in the handler's place.
 
     Raises:
         PortInUse: names the port, the setting and what to do.
         ListenFailed: the address is not of this machine, or not allowed.
     """
-    listener = Listener(handler, limits or ListenLimits(), shortcut)
+    listener = Listener(handler, limits or ListenLimits())
     await listener.start(address, key)
     return listener
 

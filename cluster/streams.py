@@ -18,7 +18,6 @@ import structlog
 from msgspec import Struct
 
 from cluster.bell import Bell
-from cluster.deadlines import Deadlines
 from cluster.errors import BadRequest, TooManyRequests
 from cluster.network import Answer, Channel, Knock, NotAnUpgrade, OnKnock
 from cluster.problems import STATUSES, problem_answer, problem_of
@@ -73,7 +72,6 @@ class Stream:
         self._leader = leader
         self._told = leader() or ""
         self._bell = Bell()
-        self._deadlines = Deadlines()
         self._answers: list[tuple[int, int, bytes]] = []
         self._answers_bytes = 0
         self._calls = 0
@@ -137,7 +135,7 @@ class Stream:
                     self._told = self._leader() or ""
                     frame = encode_answers(self._told, self._take())
                     if not self._channel.try_send(frame):
-                        with self._deadlines.within(self._limits.write_s):
+                        async with asyncio.timeout(self._limits.write_s):
                             await self._channel.send_bytes(frame)
         except (ConnectionError, TimeoutError):
             self._channel.cut()

@@ -7,9 +7,9 @@ A caller may only share a round that began after it asked (dissertation §6.4), 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from cluster.deadlines import Deadlines
 from raft.errors import NoQuorum
 from scheduler.rounds import Rounds
 
@@ -29,7 +29,6 @@ class Barriers:
     def __init__(self, confirm: Callable[[float], Awaitable[int]]) -> None:
         self._confirm = confirm
         self._rounds = Rounds(self._round, gap_s=ROUND_GAP_S)
-        self._deadlines = Deadlines()
 
     async def wait(self, *, timeout_s: float) -> int:
         """An index confirmed by a round that began after this call, and applied here.
@@ -39,7 +38,7 @@ class Barriers:
             SkerryError: as the round failed.
         """
         try:
-            with self._deadlines.within(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 return await self._rounds.ask(None)
         except TimeoutError:
             raise NoQuorum(

@@ -20,8 +20,6 @@ from typing import Any
 
 import msgspec
 
-from cluster.deadlines import Deadlines
-
 CHANGES_MAX = 65_536
 
 Change = tuple[str, dict[str, Any]]
@@ -50,7 +48,6 @@ class Changelog:
         self._last = 0
         self._woken: asyncio.Event | None = None
         """Set by the next `wake`; None while nobody waits."""
-        self._deadlines = Deadlines()
 
     @property
     def last_index(self) -> int:
@@ -107,7 +104,7 @@ class Changelog:
             return True
         woken = self._woken = self._woken or asyncio.Event()
         try:
-            with self._deadlines.within(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await woken.wait()
         except TimeoutError:
             return False

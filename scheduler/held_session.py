@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
 from cluster.bell import Bell
-from cluster.deadlines import Deadlines
 from raft.errors import Overloaded, SkerryError
 from scheduler.commands import AllocationStatus, Command, ReportStatus, StopUnknown
 from scheduler.errors import NodeUnreachable
@@ -130,7 +129,6 @@ class HeldSession:
         self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
         self._asked: dict[int, asyncio.Future[LogsReply]] = {}
         self._requests = 0
-        self._deadlines = Deadlines()
 
     def mark(self) -> None:
         """The node's desired set may have changed."""
@@ -168,7 +166,7 @@ class HeldSession:
         self._asked[number] = future
         try:
             await self._wire.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
-            with self._deadlines.within(timeout_s + wait_ms / 1000):
+            async with asyncio.timeout(timeout_s + wait_ms / 1000):
                 return await future
         except (TimeoutError, SessionLost):
             raise NodeUnreachable(
@@ -182,11 +180,11 @@ class HeldSession:
     async def _read(self) -> str:
         """Take messages in until the session ends; returns why."""
         try:
-            with self._wire.deadlines.within(IDLE_S) as patience:
+            async with asyncio.timeout(IDLE_S) as idle:
                 while (body := await self._wire.receive()) is not None:
                     if (ended := self._received(body)) is not None:
                         return ended
-                    patience.renew()
+                    idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
         except TimeoutError:
             await self._wire.close("idle")
             return "idle"
@@ -253,7 +251,7 @@ class HeldSession:
             await self._beaten.wait()
             number = self._heartbeat
             try:
-                with self._deadlines.within(BARRIER_S):
+                async with asyncio.timeout(BARRIER_S):
                     index, grant = await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
             except (SkerryError, TimeoutError):
                 continue

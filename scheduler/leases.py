@@ -228,10 +228,6 @@ class LeaseTable:
         self._proposed.pop(node, None)
         self._declared.pop(node, None)
 
-    def is_proposed(self, node: str) -> bool:
-        """Whether the node's loss is proposed and undecided."""
-        return node in self._proposed
-
     def _storm(self, silent: int, now_ns: int) -> str:
         """Why declaring pauses: too much falls silent at once to be the nodes' own fault."""
         for node in [node for node, at_ns in self._declared.items() if at_ns <= now_ns - STORM_WINDOW_NS]:

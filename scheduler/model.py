@@ -13,7 +13,6 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Annotated, Literal
 
-import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from scheduler.units import GPUS_MAX
@@ -405,8 +404,3 @@ def job_id(namespace: str, name: str) -> str:
 def allocation_id(namespace: str, name: str, index: int) -> str:
     """``namespace/name.index``, the key of one slot of a job."""
     return f"{namespace}/{name}.{index}"
-
-
-def command_bytes(value: Struct) -> bytes:
-    """Canonical MessagePack of a struct of this module."""
-    return msgspec.msgpack.encode(value)

@@ -13,12 +13,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from math import inf
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
-from cluster.deadlines import Bound, Deadlines
 from cluster.errors import PeerError
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, SkerryError
 from raft.messages import UNREADABLE
@@ -146,8 +144,7 @@ class Proposals:
         self._waiting = 0
         self._waiting_max = waiting_max
         self._changed = asyncio.Event()
-        self._deadlines = Deadlines()
-        self._led: dict[Bound, str] = {}
+        self._led: dict[asyncio.Timeout, str] = {}
         """Attempts under way, each with its leader."""
         self._barriers = Barriers(self._confirm)
 
@@ -172,8 +169,8 @@ class Proposals:
         self._changed = asyncio.Event()
         now = self._consensus.leader
         for led, leader in self._led.items():
-            if now is not None and now != leader and not led.expired:
-                led.end_soon()
+            if now is not None and now != leader and not led.expired():
+                led.reschedule(0)
 
     async def run(self) -> None:
         """Serve the read barriers until cancelled."""
@@ -293,13 +290,13 @@ class Proposals:
 
     async def _while_led(self, attempt: Awaitable[T], leader: str) -> T:
         """Await `attempt`, but give it up (outcome unknown) once another leader is known."""
-        led = self._deadlines.within(inf)  # `leader_changed` lets it run out
+        led = asyncio.timeout(None)  # `leader_changed` lets it run out
         self._led[led] = leader
         try:
-            with led:
+            async with led:
                 return await attempt
         except TimeoutError:
-            if not led.expired:
+            if not led.expired():
                 raise
             now = self._consensus.leader
             raise OutcomeUnknown(f"{leader} was replaced by {now} meanwhile", leader=now) from None
@@ -308,7 +305,7 @@ class Proposals:
 
     async def _pause(self, event: asyncio.Event, timeout_s: float) -> None:
         try:
-            with self._deadlines.within(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await event.wait()
         except TimeoutError:
             pass

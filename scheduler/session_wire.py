@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Protocol
 
-from cluster.deadlines import Deadlines
 from cluster.network import Channel, ChannelClosed
 from raft.errors import ProtocolViolation
 from raft.messages import UNREADABLE
@@ -71,7 +70,6 @@ class SessionWire:
         self.peer = peer
         self._channel = channel
         self._trace = trace
-        self.deadlines = Deadlines()
         self._traced_heartbeat = 0
 
     async def send(self, body: SessionMessage) -> None:
@@ -83,7 +81,7 @@ class SessionWire:
             self._trace.emit("send", m=message, to=self.peer, type=kind_of(body), bytes=len(data))
         try:
             if not self._channel.try_send(data):
-                with self.deadlines.within(SEND_S):
+                async with asyncio.timeout(SEND_S):
                     await self._channel.send_bytes(data)
         except (TimeoutError, ConnectionError) as error:
             await self.close("send-failed")

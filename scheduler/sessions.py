@@ -228,7 +228,7 @@ class Sessions:
     async def _hello(self, wire: SessionWire) -> AgentHello:
         """The first frame, checked."""
         try:
-            with wire.deadlines.within(HELLO_S):
+            async with asyncio.timeout(HELLO_S):
                 hello = await wire.receive()
         except BadFrame as error:
             raise SessionDenied(

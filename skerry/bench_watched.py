@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from cluster import log
 from cluster.config import load
-from cluster.connection import Connection
+from cluster.sockets import Connection
 from scheduler.replica import SWITCH_INTERVAL_S, run_replica
 
 EVERY_S = 0.005

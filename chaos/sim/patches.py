@@ -25,7 +25,6 @@ from aiohttp.client_proto import ResponseHandler
 from chaos.sim.handles import NUMBERS, SimTask
 from chaos.sim.lives import LIFE
 from chaos.sim.streams import SimSocket
-from chaos.sim.timeouts import SimTimeout
 
 if TYPE_CHECKING:
     from chaos.sim.loop import SimLoop
@@ -99,8 +98,6 @@ class Patches:
         self._set(random, "_urandom", dice.randbytes)
         self._set(uuid, "uuid4", self._uuid)
         self._set(uuid, "uuid1", self._uuid)
-        self._set(asyncio, "timeout", lambda delay: SimTimeout(self._loop, delay))
-        self._set(asyncio, "timeout_at", lambda when: SimTimeout(self._loop, when - self._loop.time()))
         self._set(asyncio, "Task", SimTask)  # aiohttp calls it by name on Python 3.12 and later
         self._set(aiohttp.connector, "monotonic", _now)  # the age of names in its cache
         self._set(ResponseHandler, "__hash__", _numbered)  # a connector keeps its connections in a set

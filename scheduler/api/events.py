@@ -15,7 +15,6 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.deadlines import Deadlines
 from cluster.http import Call
 from cluster.network import Outflow
 from raft.errors import Overloaded
@@ -47,7 +46,6 @@ class Events:
         self._heartbeat_s = heartbeat_s
         self._write_s = write_s
         self._stopping = False
-        self._deadlines = Deadlines()
 
     def close(self) -> None:
         """End all streams with a clear last line."""
@@ -97,5 +95,5 @@ class Events:
         await self._write(stream, lines([(index, (kind, fields))]))
 
     async def _write(self, stream: Outflow, data: bytes) -> None:
-        with self._deadlines.within(self._write_s):
+        async with asyncio.timeout(self._write_s):
             await stream.write(data)

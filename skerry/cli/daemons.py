@@ -18,7 +18,6 @@ import click
 from cluster.config import Loaded
 from skerry.cli.settings import load_settings, settings_options
 from skerry.errors import UsageError
-from skerry.startup import certificates_unread
 
 PR_SET_PDEATHSIG = 1
 
@@ -139,8 +138,7 @@ def replica(
         from skerry.joining import join
 
         loaded = asyncio.run(join(loaded, progress))
-    with certificates_unread():
-        from scheduler.replica import main_replica
+    from scheduler.replica import main_replica
 
     return main_replica(loaded)
 
@@ -166,7 +164,6 @@ def agent(
     loaded = load_settings(config, settings, {"agent.id": id_, "agent.pool": pool, "agent.dir": directory})
     log_as_set(loaded)
     put_in_force(breaks, "agent")
-    with certificates_unread():
-        from agents.agent import main_agent
+    from agents.agent import main_agent
 
     return main_agent(loaded)

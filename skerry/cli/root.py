@@ -11,8 +11,6 @@ from typing import Any
 
 import click
 
-from skerry.startup import certificates_unread
-
 #: command → (module below skerry.cli, attribute, one line of help)
 COMMANDS = {
     "dev": ("dev", "dev", "Run a whole cluster on this machine; `dev stop` ends it."),
@@ -54,8 +52,7 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, attribute, _ = COMMANDS[cmd_name]
-        with certificates_unread():
-            command: click.Command = getattr(importlib.import_module(f"skerry.cli.{module}"), attribute)
+        command: click.Command = getattr(importlib.import_module(f"skerry.cli.{module}"), attribute)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

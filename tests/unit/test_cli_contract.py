@@ -4,7 +4,6 @@ import asyncio
 import fcntl
 import io
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -126,23 +125,6 @@ def test_help_imports_nothing_heavy():
     heavy = "HEAVY = ('aiohttp', 'numpy', 'msgspec', 'structlog', 'asyncio', 'rich')\n"
     ran = subprocess.run([sys.executable, "-c", heavy + code], capture_output=True, text=True, check=True)
     assert ran.stdout.splitlines()[-1] == "[]"
-
-
-@pytest.mark.parametrize(("address", "read"), [("http://127.0.0.1:1", False), ("https://127.0.0.1:1", True)])
-def test_certificates_are_read_for_https_alone(address, read, tmp_path):
-    made = subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=x", "-keyout", "/dev/null"],
-        capture_output=True, text=True, check=True,
-    )  # fmt: skip
-    (tmp_path / "one.pem").write_text(made.stdout)
-    code = (
-        "import os; from skerry.cli.root import root; root.get_command(None, 'status')\n"
-        "from aiohttp.connector import _SSL_CONTEXT_VERIFIED as made\n"
-        "print(len(made.get_ca_certs()), os.environ['SSL_CERT_FILE'])"
-    )
-    environment = os.environ | {"SSL_CERT_FILE": str(tmp_path / "one.pem"), "SKERRY_ADDRESS": address}
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
-    assert ran.stdout == f"{int(read)} {tmp_path / 'one.pem'}\n"
 
 
 def test_every_command_of_the_list_can_be_loaded():

@@ -1,4 +1,4 @@
-"""Requests over one connection, however their bytes are cut: the short way and aiohttp's give the same answers."""
+"""Requests over one connection, however their bytes are cut."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from aiohttp.http import HttpRequestParser
 from msgspec import Struct
 
 from cluster.aiohttp_network import handling
-from cluster.connection import Shortcut
 from cluster.http import Api, Call, Route
 from cluster.network import ListenLimits
 from cluster.security import Authority, Scope
@@ -82,9 +80,9 @@ class Wire(asyncio.Transport):
 
 
 class Served:
-    """An application behind connections without sockets; `short`: requests that arrive whole go past aiohttp."""
+    """An application behind connections without sockets."""
 
-    def __init__(self, limits: ListenLimits | None = None, *, short: bool = True) -> None:
+    def __init__(self, limits: ListenLimits | None = None) -> None:
         self.entered = 0
         self.hold = asyncio.Event()
         self.hold.set()
@@ -98,8 +96,7 @@ class Served:
             Route(method="DELETE", path="/nothing", handler=self._nothing, **row),
         ]
         api = Api(routes, title="x", version="1", authority=Authority({"x": Scope.READ}))
-        self.shortcut = Shortcut(api, {})
-        self.listener = Listener(handling({}, api), limits or ListenLimits(), self.shortcut if short else None)
+        self.listener = Listener(handling({}, api), limits or ListenLimits())
 
     def connect(self) -> Wire:
         wire = Wire()
@@ -186,22 +183,6 @@ async def test_what_comes_before_the_answer_waits_for_it(first: bytes) -> None:
     assert [body for _, body in answers(wire.got)][1:] == [b"2", b"3"]
 
 
-async def test_hundreds_of_requests_in_one_piece_are_not_read_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    read: list[int] = []
-
-    class Watched(HttpRequestParser):
-        def feed_data(self, data: bytes) -> Any:
-            found = super().feed_data(data)
-            read.append(len(found[0]))
-            return found
-
-    monkeypatch.setattr("cluster.connection.HttpRequestParser", Watched)
-    wire = Served().connect()
-    wire.send(GET % 1 * 300)
-    assert read == [1], "whoever sends them needs no token, and everybody waits meanwhile"
-    await until(lambda: wire.got.count(b"HTTP/1.1 200 OK") == 300, "all are answered")
-
-
 async def test_a_bad_request_after_good_ones_is_refused_and_ends_the_connection() -> None:
     wire = Served().connect()
     for request in (WHOLE, WHOLE, b"GET / HTTP/1.1\r\nHost : x\r\n\r\n"):
@@ -230,10 +211,10 @@ async def test_a_call_is_finished_though_its_client_has_gone() -> None:
     await turns()
     wire.close()
     await turns()
-    assert len(served.shortcut.answering) == 1
+    assert wire.protocol.active == 1
     served.hold.set()
     await turns()
-    assert (len(served.shortcut.answering), wire.got) == (0, b"")
+    assert (wire.protocol.active, wire.got) == (0, b"")
 
 
 @pytest.mark.parametrize("in_time", [True, False])
@@ -250,7 +231,6 @@ async def test_closing_a_port_lets_answers_be_finished_but_not_for_ever(in_time:
     await closing
     assert answers(wire.got) == ([(200, b"2")] if in_time else [])
     assert wire.ended
-    assert not served.shortcut.answering
 
 
 async def test_who_does_not_take_an_answer_gets_no_other() -> None:
@@ -339,36 +319,16 @@ ODD = {
 }
 
 
-@pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-async def test_odd_requests_get_the_answers_that_aiohttp_gives(odd: bytes) -> None:
-    seen = []
-    for short in (True, False):
-        served = Served(short=short)
-        wire = served.connect()
-        for sent in (WHOLE, odd, WHOLE):
-            if not wire.ended:
-                wire.send(sent)
-                await turns()
-        seen.append((re.sub(rb"Date: [^\r]*", b"", wire.got), wire.ended, served.entered))
-    assert seen[0] == seen[1]
-    assert b" 500 " not in seen[0][0]
-    assert b"666" not in seen[0][0], "a hidden request was answered"
-
-
-@pytest.mark.parametrize("short", [True, False])
-async def test_an_answer_that_breaks_off_ends_its_connection(short: bool) -> None:
-    wire = Served(short=short).connect()
+async def test_an_answer_that_breaks_off_ends_its_connection() -> None:
+    wire = Served().connect()
     wire.send(get(b"/broken"))
     await turns()
     assert wire.got.endswith(b"\r\n\r\nab")
     assert wire.ended, "the client would take the next answer for the rest of this one"
 
 
-@pytest.mark.parametrize("short", [True, False])
-async def test_a_client_that_leaves_in_the_middle_of_its_body_is_no_error(
-    short: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    wire = Served(short=short).connect()
+async def test_a_client_that_leaves_in_the_middle_of_its_body_is_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    wire = Served().connect()
     wire.send(WHOLE[:-3])
     await turns()
     wire.close()
@@ -386,11 +346,10 @@ async def test_a_client_that_asks_first_is_told_to_send_its_body() -> None:
     assert wire.got.count(b"HTTP/1.1 200 OK") == 1
 
 
-@pytest.mark.parametrize("short", [True, False])
 @pytest.mark.parametrize("coding", [b"gzip", b"br"])
-async def test_a_compressed_body_is_refused_and_nobody_unpacks_it(short: bool, coding: bytes) -> None:
+async def test_a_compressed_body_is_refused_and_nobody_unpacks_it(coding: bytes) -> None:
     packed = gzip.compress(b" " * 1_000_000)
-    wire = Served(short=short).connect()
+    wire = Served().connect()
     with patch("zlib.decompressobj", side_effect=AssertionError("nobody asked for a token yet")):
         wire.send(put(b"Content-Encoding: %s\r\nContent-Length: %d\r\n" % (coding, len(packed)), packed))
         await turns()
@@ -401,16 +360,12 @@ async def test_a_compressed_body_is_refused_and_nobody_unpacks_it(short: bool, c
     assert wire.got.endswith(b"8"), "the connection goes on"
 
 
-@pytest.mark.parametrize("path", [b"/count", b"/stream"])
-async def test_a_connection_that_has_just_ended_gets_no_answer_and_no_other_request(path: bytes) -> None:
-    served = Served()
-    served.hold.clear()
-    wire = served.connect()
-    wire.send(get(path))
-    await turns()
-    wire.send(GET % 1)
-    answering = list(served.shortcut.answering)
-    served.hold.set()
-    wire.ended = True  # and the protocol has not heard of it yet
-    await asyncio.gather(*answering)
-    assert served.entered == 1
+@pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
+async def test_unusual_requests_cause_no_server_error_or_request_smuggling(odd: bytes) -> None:
+    wire = Served().connect()
+    for sent in (WHOLE, odd, WHOLE):
+        if not wire.ended:
+            wire.send(sent)
+            await turns()
+    assert b" 500 " not in wire.got
+    assert b"666" not in wire.got, "a smuggled request was served"

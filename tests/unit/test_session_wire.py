@@ -72,8 +72,9 @@ def test_silence_is_noticed_while_others_send():
                 await asyncio.sleep(0.3)
 
         sender = asyncio.ensure_future(sending())
-        with pytest.raises(TimeoutError), wire.deadlines.within(15):
-            await wire.receive()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(15):
+                await wire.receive()
         sender.cancel()
         return loop.time()
 

@@ -34,7 +34,6 @@ from chaos.sim.swarm.injector import Injector
 from chaos.sim.swarm.knobs import HASTY, turned
 from chaos.sim.swarm.load import CRAMPED, job_names
 from chaos.sim.swarm.lockers import Lockers
-from chaos.sim.swarm.pages import enlarge_pages
 from chaos.sim.swarm.phases import Phases
 from chaos.sim.swarm.plan import Plan
 from chaos.sim.swarm.result import Failure, SeedResult
@@ -65,7 +64,6 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
     names = tuple(breaks)
 
     def run(plan: Plan, digest: bool) -> SeedResult:
-        enlarge_pages()
         return run_plan(plan, digest=digest, out=out, breaks=names)
 
     gc.collect()
