@@ -1,15 +1,14 @@
 # A whole cluster: three replicas, four agents, a chaos proxy in every link, and a `cli` service to speak to it.
 #
-#   make image
-#   docker-compose up -d                          # or: docker compose up -d
+#   docker-compose up                             # or: docker compose up; builds the image the first time
 #   docker-compose exec cli skerry status
 #   docker-compose down -v                        # leaves nothing
 #
-# Nothing is pulled.  After a change of this file or the image: down, then up.  See docs/compose.md.
+# After changing the sources: `down`, then `up --build`.  See docs/compose.md.
 
 x-common: &common
   image: ${SKERRY_IMAGE:-skerry:local}
-  pull_policy: never             # `make image` builds it
+  pull_policy: never             # built once, by the proxy service, on which all others depend
   init: true                     # reaps what workloads leave behind, and passes signals on
   stop_grace_period: 20s
 
@@ -29,6 +28,7 @@ x-check: &check                  # see docker/health.py for what each one means
 x-replica: &replica
   <<: *common
   command: skerry replica
+  depends_on: [proxy]
   cap_drop: [ALL]
   read_only: true
   security_opt: ["no-new-privileges:true"]
@@ -142,6 +142,11 @@ services:
 
   proxy:
     <<: *common
+    build:
+      context: .
+      dockerfile: docker/Dockerfile
+      args:
+        BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
     command: skerry chaos proxy --listen 0.0.0.0:8474 --proxies /etc/skerry/proxies.json --trace /var/lib/skerry/trace
     cap_drop: [ALL]
     read_only: true
@@ -153,7 +158,7 @@ services:
 
   cli:
     <<: *common
-    command: sleep infinity
+    command: sh -c "until skerry status; do sleep 1; done; cat /etc/skerry/ready.txt; exec sleep infinity"
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:

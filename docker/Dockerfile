@@ -1,29 +1,31 @@
-# Skerry in one image: replica, agent, chaos proxy and command line.  `make image` (tools/image) gathers what it
-# copies first: wheels of the dependencies, and one archive of the sources.  Nothing here uses the network.
-ARG BASE_IMAGE
+# One image for the replica, agent, chaos proxy and CLI. The build context is the repository root.
+# The base can be any glibc Linux with Python 3.11 or newer and its venv module.
+ARG BASE_IMAGE=python:3.11-slim-bookworm
 
-# The dependencies: changes with constraints.txt alone.
+# Dependencies have their own stage, so editing the sources does not download them again.
 FROM ${BASE_IMAGE} AS dependencies
-COPY out/image/wheels /wheels/
-RUN python3 -m venv /opt/build && \
-    /opt/build/bin/python -m pip install --quiet --no-index --no-cache-dir --disable-pip-version-check \
-      --find-links /wheels hatchling && \
-    python3 -m venv --without-pip /opt/skerry && \
-    /opt/build/bin/python -m pip --python /opt/skerry/bin/python install --quiet --no-index --no-cache-dir \
-      --disable-pip-version-check --no-deps --requirement /wheels/requirements.txt --find-links /wheels
+ENV PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+WORKDIR /src
+COPY pyproject.toml constraints.txt ./
+COPY docker/wheels /wheels/
+RUN if ls /wheels/*.whl >/dev/null 2>&1; then export PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels; fi && \
+    python3 -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["dependencies"], sep="\n")' \
+      <pyproject.toml >requirements.txt && \
+    python3 -m venv /opt/build && \
+    /opt/build/bin/pip install --quiet --constraint constraints.txt hatchling && \
+    python3 -m venv /opt/skerry && \
+    /opt/skerry/bin/pip install --quiet --use-pep517 --constraint constraints.txt --requirement requirements.txt
 
-# Skerry itself, laid out below /app as it will be in the image.
+# Install Skerry under /app, laid out as in the final image.
 FROM dependencies AS skerry
-ADD out/image/source.tar /src/
-RUN /opt/build/bin/python -m pip wheel --quiet --no-index --no-cache-dir --disable-pip-version-check \
-      --no-build-isolation --no-deps --wheel-dir /src/wheel /src && \
-    /opt/build/bin/python -m pip --python /opt/skerry/bin/python install --quiet --no-index --no-cache-dir \
-      --disable-pip-version-check --no-deps --root /app --root-user-action ignore /src/wheel/*.whl && \
-    mkdir -p /app/usr/local/bin /app/etc/skerry /app/var/lib/skerry/data /app/run/skerry && \
-    cp /src/docker/entrypoint /app/usr/local/bin/ && \
-    cp /src/docker/health.py /app/usr/local/bin/health && \
-    cp /src/docker/proxies.json /app/etc/skerry/ && \
-    cp -r /src/examples /app/examples
+COPY . ./
+RUN /opt/build/bin/hatchling build --target wheel && \
+    /opt/skerry/bin/pip install --quiet --no-index --no-deps --root /app dist/*.whl && \
+    install -D docker/entrypoint /app/usr/local/bin/entrypoint && \
+    install -D docker/health.py /app/usr/local/bin/health && \
+    install -D -m 644 -t /app/etc/skerry docker/proxies.json docker/ready.txt && \
+    mkdir -p /app/var/lib/skerry/data /app/run/skerry && \
+    cp -r examples /app/examples
 
 FROM ${BASE_IMAGE}
 ENV PATH=/opt/skerry/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin PYTHONUNBUFFERED=1

@@ -61,6 +61,10 @@ def test_when_up_returns_there_are_three_replicas_and_four_ready_nodes(cluster: 
     until(lambda: set(cluster.health().values()) == {"healthy"})
 
 
+def test_ready_message_is_printed(cluster: ComposeCluster) -> None:
+    until(lambda: "Skerry is ready" in cluster.command("docker", "logs", cluster.container("cli")))
+
+
 def test_an_init_is_process_1_and_reaps(cluster: ComposeCluster) -> None:
     first = cluster.command("docker", "exec", cluster.container("a1"), "cat", "/proc/1/comm").strip()
     assert first in ("docker-init", "tini", "dumb-init")

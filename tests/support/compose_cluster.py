@@ -57,12 +57,14 @@ class ComposeCluster:
         return ran.stdout
 
     def build(self) -> None:
-        """``make image``."""
-        self.command("make", "image", f"IMAGE={IMAGE}", timeout_s=BUILD_S)
+        """Prepare a base image and the layer cache, then drop the tag so that `up` has to build the image."""
+        printed = self.command("make", "image", f"IMAGE={IMAGE}", timeout_s=BUILD_S)
+        self.environment["BASE_IMAGE"] = printed.partition(f"building {IMAGE} from ")[2].split()[0]
+        self.command("docker", "image", "rm", "--no-prune", "--force", IMAGE)
 
     def up(self) -> None:
         """``docker-compose up -d``: returns when the cluster is ready."""
-        self.command(*self.compose, "up", "-d")
+        self.command(*self.compose, "up", "-d", timeout_s=BUILD_S)
 
     def down(self) -> None:
         """``docker-compose down -v``."""
