@@ -16,6 +16,11 @@ expect() { # expect CODE COMMAND...: the command must end with this exit code
   run "$@" || got=$?
   [ "$got" = "$want" ] || { echo "demo: expected exit code $want, got $got" >&2; exit 1; }
 }
+has_cgroups() { # whether every node enforces limits; isolation can be degraded for other reasons too
+  skerry node ls -o json | python3 -c '
+import json, sys
+sys.exit(any("no cgroups" in node["isolation"]["why"] for node in json.load(sys.stdin)["nodes"]))'
+}
 cleanup() { skerry dev stop --dir "$SKERRY_DIR" >/dev/null 2>&1 || true; }
 trap cleanup EXIT
 
@@ -29,7 +34,7 @@ run skerry status
 
 say "a service of three, and what the kernel holds it to"
 run skerry run examples/service.toml --wait
-if skerry node ls -o json | grep -q '"isolation": *"full"'; then
+if has_cgroups; then
   run skerry job show ticker --limits
 else
   run skerry job show ticker

@@ -20,6 +20,8 @@ BACKOFF_FIRST_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 30_000
 STABLE_AFTER_MS: Final = 60_000
 """An attempt that ran at least this long starts the back-off anew."""
+CRASH_LOOP_EXITS: Final = 3
+"""This many short-lived attempts in a row are a crash loop."""
 
 
 class Happening(StrEnum):
@@ -135,6 +137,8 @@ class JobState(StrEnum):
     PENDING = "pending"
     STARTING = "starting"
     RUNNING = "running"
+    RESTARTING = "restarting"
+    CRASH_LOOPING = "crash-looping"
     DEGRADED = "degraded"
     COMPLETE = "complete"
     FAILED = "failed"
@@ -152,6 +156,7 @@ def job_state(
     complete: int,
     broken: int,
     unknown: int = 0,
+    exit_streak: int = 0,
     batch: bool = False,
     timed: bool = False,
 ) -> JobState:
@@ -166,6 +171,7 @@ def job_state(
         complete: allocations that finished well and stay finished.
         broken: allocations that failed, or were lost under policy Never, and stay so.
         unknown: allocations on lost nodes that may run there or not.
+        exit_streak: the most consecutive exits of any allocation that is about to restart.
         timed: the job runs by the clock; between two runs it is neither pending nor complete.
         batch: the job is to finish; with 0 replicas it has, while a service of 0 runs as wanted.
     """
@@ -177,10 +183,12 @@ def job_state(
         return JobState.STOPPING if live else JobState.COMPLETE if batch else JobState.RUNNING
     if complete + broken == replicas:
         return JobState.FAILED if broken else JobState.COMPLETE
+    if exit_streak >= CRASH_LOOP_EXITS:
+        return JobState.CRASH_LOOPING
     if broken or unknown:
         return JobState.DEGRADED
     if waiting:
-        return JobState.PENDING
+        return JobState.RESTARTING if exit_streak else JobState.PENDING
     if running + complete == replicas:
         return JobState.RUNNING
     return JobState.STARTING

@@ -7,6 +7,7 @@ The cursor is opaque: URL-safe base64 of the allocations' own cursors.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 from typing import Annotated, Any
@@ -18,10 +19,13 @@ from cluster.errors import BadRequest
 from cluster.http import Call
 from scheduler.api.services import ReadQuery, Services
 from scheduler.errors import AllocationNotFound
-from scheduler.model import job_id
+from scheduler.lifecycle import LIVE
+from scheduler.model import AllocationState, job_id
 from scheduler.output import ALLOCATIONS_MAX, LINES_MAX, WAIT_MS_MAX
 
 CURSOR_BYTES_MAX = 16 << 10
+RESTART_POLL_MS = 250
+"""How long a long poll is held while there is no running attempt to wait on."""
 
 
 class LogsQuery(ReadQuery, frozen=True):
@@ -47,19 +51,26 @@ class Logs:
         query: LogsQuery = call.query
         cursors = decode_cursor(query.cursor)
         await self._services.fresh(query)
-        nodes = self._placed(call.path["namespace"], call.path["name"])
+        allocations = self._allocations(call.path["namespace"], call.path["name"])
+        placed = [one for one in allocations if one["node"] is not None][:ALLOCATIONS_MAX]
+        nodes = {one["id"]: one["node"] for one in placed}
         output = await self._services.output.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
+        # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
+        finished = not any(one["waiting"] or one["state"] in LIVE for one in allocations)
+        if output.ended and not finished and not output.lines:
+            await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
+        starting = {one["id"] for one in placed if one["state"] == AllocationState.PLACED}
         return {
             "v": 1,
             "lines": output.lines,
             "cursor": encode_cursor(output.cursors),
-            "ended": output.ended,
+            "ended": output.ended and finished,
             "current": output.current,
-            "errors": output.errors,
+            "errors": {key: code for key, code in output.errors.items() if code != "no-logs" or key not in starting},
         }
 
-    def _placed(self, namespace: str, name: str) -> dict[str, str]:
-        """Allocation to node, for what was ever placed; at most `ALLOCATIONS_MAX` of a job."""
+    def _allocations(self, namespace: str, name: str) -> list[dict[str, Any]]:
+        """Return the named allocation, or those of the named job. At least one has been placed."""
         key = job_id(namespace, name)
         state = self._services.state
         if "." in name:
@@ -70,14 +81,13 @@ class Logs:
                 )
             if allocation["node"] is None:
                 raise AllocationNotFound(f"{key} was not placed yet", hint="see `skerry explain`")
-            return {key: allocation["node"]}
+            return [allocation]
         job = state.job(key)
         if job is None:
             raise self._services.no_job(key)
-        placed = [(one["id"], one["node"]) for one in job["allocations"] if one["node"] is not None]
-        if not placed:
+        if all(one["node"] is None for one in job["allocations"]):
             raise AllocationNotFound(f"no allocation of {key} was placed yet", hint=f"see `skerry explain {key}`")
-        return dict(placed[:ALLOCATIONS_MAX])
+        return list(job["allocations"])
 
 
 def encode_cursor(cursors: dict[str, str]) -> str:

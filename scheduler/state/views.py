@@ -6,6 +6,7 @@ Owns: the shapes (keys of DESIGN.md §13).  Must not know: HTTP.  Nothing here c
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -89,9 +90,33 @@ def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
         complete=complete,
         broken=broken,
         unknown=tally[AllocationState.UNKNOWN],
+        exit_streak=_exit_streak(books, job, tally),
         batch=job.spec.workload.kind == "batch",
         timed=job.spec.timetable != ONCE,
     ).value
+
+
+def _exit_streak(books: Books, job: JobRecord, tally: Mapping[str, int]) -> int:
+    """Return the most consecutive exits of any allocation that exited by itself and is waiting to restart."""
+    if not tally["waiting"] or not (tally[AllocationState.FAILED] or tally[AllocationState.COMPLETE]):
+        return 0
+    attempts = books.attempts
+    rows = job.newest[np.fromiter(chain(job.waiting.ready(), job.waiting.later()), dtype=np.int64)]
+    rows = rows[rows != NONE]
+    if not len(rows):
+        return 0
+    exited = np.isin(attempts.states(rows), [STATE_CODE[AllocationState.FAILED], STATE_CODE[AllocationState.COMPLETE]])
+    current = (row for row in rows[exited].tolist() if job.is_present(attempts.version[row], attempts.epoch[row]))
+    return max((attempts.streak[row] for row in current), default=0)
+
+
+def _failures(books: Books, job: JobRecord) -> int:
+    """Count the failed attempts that count towards `backoffLimit`, over all allocations."""
+    rows, failures = job.newest[: job.replicas], books.attempts.failures
+    if len(rows) <= FEW:
+        return sum(failures[row] for row in rows.tolist() if row != NONE)
+    rows = rows[rows != NONE]
+    return int(failures.gather(rows).sum()) if len(rows) else 0
 
 
 def to_end(books: Books, job: JobRecord) -> int:
@@ -134,6 +159,7 @@ def job_summary(books: Books, job: JobRecord) -> dict[str, Any]:
         "priority": job.spec.priority,
         "pool": job.spec.pool,
         "counts": tally,
+        "failures": _failures(books, job),
         "index": job.submitted_index,
     }
 

@@ -11,8 +11,8 @@ import click
 import msgspec
 
 from scheduler.lifecycle import JobState
-from skerry.cli.common import Target, call, exit_words, print_json, print_table, target_options
-from skerry.cli.run import read_job_file, rollout_words, submit_and_wait
+from skerry.cli.common import Target, call, print_json, print_table, target_options
+from skerry.cli.run import last_exit, read_job_file, rollout_words, submit_and_wait
 from skerry.client import Client, new_request_id
 from skerry.limits import kernel_limits
 
@@ -32,7 +32,7 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     if target.output == "json":
         print_json(answer)
     else:
-        columns = ("job", "kind", "version", "replicas", "state")
+        columns = ("job", "kind", "version", "replicas", "state", "failures")
         print_table(columns, [[row.get(c) for c in columns] for row in answer["jobs"]])
     return 0
 
@@ -62,9 +62,9 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         print(answer["reason"])
     print()
     print_table(
-        ("allocation", "attempt", "node", "epoch", "state", "pid", "exit"),
+        ("allocation", "attempt", "node", "epoch", "state", "pid", "last exit"),
         [
-            [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, exit_words(a.get("exit"))]
+            [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, last_exit(a)]
             for a in answer["allocations"]
         ],
     )

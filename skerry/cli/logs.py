@@ -15,14 +15,15 @@ from skerry.cli.common import Target, call, print_json, progress, shown, target_
 from skerry.client import Client
 from skerry.errors import ApiError
 
-FOLLOW_WAIT_MS = 5000
+FOLLOW_WAIT_MS = 750
+"""Shorter than the first restart backoff, so a quiet allocation does not hide the restart of another."""
 LINES_MAX = 10_000
 MISSING_PAUSE_S = 0.5
 
 
 @click.command()
 @click.argument("target_name", metavar="ALLOCATION|JOB")
-@click.option("-f", "--follow", is_flag=True, help="Go on until the workload ends.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
 @click.option("--tail", type=click.IntRange(min=0), help="Begin with the last lines of each allocation, so many.")
 @click.option("--times", is_flag=True, help="Print the time of each line.")
 @target_options

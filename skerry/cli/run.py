@@ -13,6 +13,7 @@ import msgspec
 
 from scheduler import jobfile
 from scheduler.jobspec import JobSpec
+from scheduler.jobupdate import READY_S
 from scheduler.model import JOB_FILE_BYTES_MAX
 from skerry.cli.common import POLL_S, Target, call, exit_words, print_json, progress, target_options
 from skerry.client import Client, new_request_id
@@ -28,7 +29,7 @@ PATIENCE_S = 2.0
 @click.command("run")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option("--request-id", help="Name this submission; the same id asked again is the same job.")
-@click.option("--wait/--no-wait", "wait", default=False, help="Wait until a service runs, or a batch is complete.")
+@click.option("--wait/--no-wait", "wait", default=False, help="Wait until a service is ready or a batch is complete.")
 @click.option(
     "--wait-timeout",
     "wait_s",
@@ -41,8 +42,10 @@ PATIENCE_S = 2.0
 def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
     """Submit the job FILE (TOML, YAML or JSON); - reads standard input.
 
-    Exit codes: 0 done; 1 refused, or with --wait the job failed or was stopped; 3 accepted, but not placed in
-    time, or a batch not complete; 4 no leader; 6 unknown: ask again with the same --request-id.
+    A service is ready when all its allocations have been running for minReadySeconds (default 5).
+
+    Exit codes: 0 done; 1 refused, or with --wait the job failed, is crash-looping or was stopped; 3 accepted, but not
+    ready or complete in time; 4 no leader; 6 unknown: ask again with the same --request-id.
     """
     spec = read_job_file(file)
     request = request_id or new_request_id()
@@ -66,7 +69,7 @@ async def submit_and_wait(
 
     Raises:
         NotPlaced, NotComplete: the time is up; the message says what the job waits for.
-        JobFailed: the job ended in state ``failed``, was stopped, or its new revision stalled and was rolled back.
+        JobFailed: the job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     answer = await client.submit(body, request_id=request_id, expected_version=expected_version)
     if answer.get("outcome") == "unchanged" and answer["state"] in ENDED_STATES:
@@ -86,7 +89,7 @@ async def submit_and_wait(
                 elif shown.get("reason") and not told and time.monotonic() - since > PATIENCE_S:
                     progress(f"  {shown['reason']}")
                     told = True
-                if _arrived(shown, body):
+                if _wait_is_over(shown, body, unchanged_s=time.monotonic() - since):
                     break
                 await asyncio.sleep(POLL_S)
     except asyncio.CancelledError:
@@ -101,9 +104,10 @@ async def submit_and_wait(
             job=answer["job"],
             index=answer["index"],
         ) from None
-    if answer["state"] == "failed":
-        ends = sorted({exit_words(a.get("exit")) for a in shown["allocations"] if a["state"] == "failed"})
-        raise JobFailed(f"job {answer['job']} failed: {', '.join(ends)}", hint=f"see `skerry logs {answer['job']}`")
+    if answer["state"] in ("failed", "crash-looping"):
+        ends = sorted({last_exit(a) for a in shown["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
+        what = "failed" if answer["state"] == "failed" else "is crash-looping"
+        raise JobFailed(f"job {answer['job']} {what}: {', '.join(ends)}", hint=f"see `skerry logs {answer['job']}`")
     if answer["state"] == "stopped":
         raise JobFailed(f"job {answer['job']} was stopped meanwhile", hint=f"see `skerry job show {answer['job']}`")
     if shown["version"] != answer["version"]:
@@ -116,12 +120,25 @@ async def submit_and_wait(
     return answer
 
 
-def _arrived(shown: dict[str, Any], body: dict[str, Any]) -> bool:
+def _wait_is_over(shown: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
     if shown["state"] in FINAL_STATES:
         return True
-    running = sum(1 for a in shown["allocations"] if a["state"] == "running")
-    rolled = shown["rollout"]["phase"] in ("done", "canary")
-    return body["kind"] == "service" and running >= body["replicas"] and rolled
+    if body["kind"] != "service":
+        return False
+    rollout, strategy = shown["rollout"], body.get("strategy") or {}
+    if shown["state"] == "crash-looping":
+        return not (strategy.get("auto_rollback") and rollout["phase"] in ("rolling", "stalled"))
+    if strategy.get("type") == "Recreate":  # has no rollout, so the server does not time readiness
+        ready_s = body.get("minReadySeconds")
+        if unchanged_s < (READY_S if ready_s is None else ready_s):
+            return False
+    return bool(rollout["phase"] in ("done", "canary") and rollout["ready"] >= shown["replicas"])
+
+
+def last_exit(allocation: dict[str, Any]) -> str:
+    """Describe the allocation's most recent exit, even if it has been restarted since."""
+    attempts = (allocation, *allocation.get("previous", ()))
+    return exit_words(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
 
 
 def _tally(shown: dict[str, Any]) -> str:
@@ -130,6 +147,8 @@ def _tally(shown: dict[str, Any]) -> str:
         counts[allocation["state"]] = counts.get(allocation["state"], 0) + 1
     parts = [f"{n} {state}" for state, n in sorted(counts.items())]
     rollout = shown["rollout"]
+    if rollout["phase"] == "done" and rollout["ready"] < counts.get("running", 0):
+        parts.append(f"{rollout['ready']} ready")
     rolls = "" if rollout["phase"] == "done" else f"; {rollout_words(shown)}"
     return f"{shown['state']} ({', '.join(parts) or 'nothing placed yet'}){rolls}"
 

@@ -345,7 +345,13 @@ class Waiting:
         return {"job": "default/web", "index": 7}
 
     async def job(self, name: str) -> dict[str, Any]:
-        return {"state": "pending", "allocations": [], "rollout": {"phase": "done"}, "reason": "no room"}
+        return {
+            "state": "pending",
+            "replicas": 2,
+            "allocations": [],
+            "rollout": {"phase": "done", "ready": 0},
+            "reason": "no room",
+        }
 
     async def explain(self, name: str) -> dict[str, Any]:
         return {"reason": "no room"}
@@ -381,6 +387,25 @@ def test_who_waits_for_a_batch_that_runs_on_is_not_told_that_it_is_not_placed():
             asyncio.run(submit_and_wait(Running(), {"kind": kind, "replicas": 2}, "r", True, 0.05))  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize(
+    ("state", "phase", "ready", "strategy"),
+    [
+        ("running", "done", 1, {}),
+        ("running", "done", 2, {"type": "Recreate"}),
+        ("crash-looping", "rolling", 1, {"auto_rollback": True}),
+    ],
+)
+def test_wait_continues_until_ready_or_rolled_back(state, phase, ready, strategy):
+    class NotReady(Waiting):
+        async def job(self, name: str) -> dict[str, Any]:
+            rollout = {"phase": phase, "ready": ready, "revision": 2, "updated": 1}
+            return {"state": state, "replicas": 2, "allocations": [{"state": "running"}] * 2, "rollout": rollout}
+
+    body = {"kind": "service", "replicas": 2, "strategy": strategy}
+    with pytest.raises(NotPlaced):
+        asyncio.run(submit_and_wait(NotReady(), body, "r", True, 0.05))  # type: ignore[arg-type]
+
+
 class Ended:
     """A client of a cluster where the job has ended, as it is in the file."""
 
@@ -402,7 +427,13 @@ class GoneBack:
 
     async def job(self, name: str) -> dict[str, Any]:
         allocations = [{"state": "running"}]
-        return {"state": "running", "version": 3, "allocations": allocations, "rollout": {"phase": "done"}}
+        return {
+            "state": "running",
+            "version": 3,
+            "replicas": 1,
+            "allocations": allocations,
+            "rollout": {"phase": "done", "ready": 1},
+        }
 
     async def history(self, name: str) -> dict[str, Any]:
         return {"revisions": [{"version": 3, "rolled_back_from": 2}, {"version": 2, "rolled_back_from": None}]}
