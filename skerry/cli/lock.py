@@ -6,8 +6,8 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import click
@@ -17,13 +17,14 @@ from cluster.quantities import duration
 from scheduler.commands import TTL_MS_MAX, TTL_MS_MIN
 from scheduler.errors import LockLost
 from scheduler.held_lock import Lock
+from skerry.cli import lock_supervisor
 from skerry.cli.common import Target, call, print_json, print_table, progress, target_options
 from skerry.errors import UsageError
 
 STOP_SHARE: Final = 0.25
 """Of the ttl, is left to a command that is told to stop because the lock cannot be renewed."""
-NOT_FOUND, NOT_EXECUTABLE, BY_SIGNAL = 127, 126, 128
-"""Exit codes as shells give them."""
+UPDATES_PER_TTL: Final = 20
+"""How often the supervisor is sent the lock's deadline."""
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in the stubs alone
@@ -62,7 +63,8 @@ def lock() -> None:
 def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None) -> int:
     """Take the lock NAME, or wait in line for it.
 
-    With a COMMAND: hold the lock while it runs, and exit with its code.  The command finds the
+    With a COMMAND: hold the lock until it and all its child processes have ended, and exit with
+    its code.  The command finds the
     fencing token in SKERRY_LOCK_TOKEN, and is stopped when the lock is lost.  Without one: print
     the token, and the session that `renew` and `release` ask for.
     """
@@ -128,70 +130,57 @@ async def _taken(held: Lock) -> dict[str, Any]:
 
 
 async def _run_under(held: Lock, command: tuple[str, ...], ttl_s: float) -> int:
-    """Run the command while the lock is held; its exit code."""
+    """Hold the lock until the command's whole process tree has exited, and return the command's exit code."""
     await held.acquire()
+    read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def notify(signal_number: int) -> None:
+        with suppress(BlockingIOError):
+            os.write(write_end, lock_supervisor.MESSAGE.pack(lock_supervisor.now_s() + held.left_s, signal_number))
+
+    loop = asyncio.get_running_loop()
     try:
+        linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)  # inherit the tree if the supervisor is killed
+        notify(0)
+        for number in lock_supervisor.FORWARDED:
+            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # respect nohup
+                loop.add_signal_handler(number, notify, number)
         names = {"SKERRY_LOCK": held.name, "SKERRY_LOCK_TOKEN": held.token, "SKERRY_LOCK_SESSION": held.session}
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *command, env={**os.environ, **names}, process_group=0, preexec_fn=_die_with_parent
-            )
-        except OSError as error:
-            progress(f"error: {command[0]} cannot be run: {error.strerror}")
-            return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-        with _in_charge(process.pid):
-            await _guard(held, process, ttl_s * STOP_SHARE)
-        code = process.returncode or 0
-        return code if code >= 0 else BY_SIGNAL - code
+        supervisor = await asyncio.create_subprocess_exec(
+            sys.executable, "-P", "-m", lock_supervisor.__name__, str(read_end), *command,
+            env={**os.environ, **names}, process_group=0, pass_fds=[read_end],
+        )  # fmt: skip
+        return await _guard(held, supervisor, notify, ttl_s)
     finally:
         await held.release()
+        for number in lock_supervisor.FORWARDED:
+            loop.remove_signal_handler(number)
+        os.close(read_end)
+        os.close(write_end)
 
 
-async def _guard(held: Lock, process: asyncio.subprocess.Process, margin_s: float) -> None:
-    """Wait until the command has ended; see to it that it has before the lock can be another's.
+async def _guard(
+    held: Lock, supervisor: asyncio.subprocess.Process, notify: Callable[[int], None], ttl_s: float
+) -> int:
+    """Keep the supervisor's deadline current until it exits, and return the command's exit code.
 
     Raises:
-        LockLost: it was stopped.
+        LockLost: The lock could not be renewed, so the command was stopped.
     """
-    exited = asyncio.ensure_future(process.wait())
-    ending = asyncio.ensure_future(held.runs_out(margin_s))
-    await asyncio.wait({exited, ending}, return_when=asyncio.FIRST_COMPLETED)
-    ending.cancel()
-    if exited.done():
-        return
-    held.keep_no_longer()
-    progress(f"the lock {held.name} cannot be renewed: stopping the command")
-    _signal_group(process.pid, signal.SIGTERM)
-    await asyncio.wait({exited}, timeout=held.left_s)
-    _signal_group(process.pid, signal.SIGKILL)
-    await exited
-    raise LockLost(f"the lock {held.name} was lost; the command was stopped", hint="see `skerry status`")
-
-
-@contextmanager
-def _in_charge(group: int) -> Iterator[None]:
-    """The command has the terminal, and gets the signals that are meant for it."""
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        loop.add_signal_handler(number, _signal_group, group, number)
-    terminal = sys.stdin.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
-    if terminal:
-        signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # or taking the terminal back would stop this process
-        os.tcsetpgrp(sys.stdin.fileno(), group)
-        _signal_group(group, signal.SIGCONT)  # it may have asked for the terminal too early
-    try:
-        yield
-    finally:
-        if terminal:
-            os.tcsetpgrp(sys.stdin.fileno(), os.getpgrp())
-
-
-def _signal_group(group: int, number: int) -> None:
-    """Signal the command with all that it started, if any of it is left."""
-    with suppress(ProcessLookupError):
-        os.killpg(group, number)
-
-
-def _die_with_parent() -> None:
-    """Nobody would stop the command if this process were killed."""
-    linux.prctl(linux.PR_SET_PDEATHSIG, signal.SIGKILL)
+    exited = asyncio.ensure_future(supervisor.wait())
+    expiring = asyncio.ensure_future(held.runs_out(ttl_s * STOP_SHARE))
+    while not exited.done() and not expiring.done():
+        notify(0)
+        await asyncio.wait({exited, expiring}, timeout=ttl_s / UPDATES_PER_TTL, return_when=asyncio.FIRST_COMPLETED)
+    expiring.cancel()
+    lost = not exited.done() or not held.left_s
+    if lost:
+        held.keep_no_longer()
+        notify(signal.SIGTERM)
+        with suppress(OSError):  # a closed stderr must not release the lock early
+            progress(f"the lock {held.name} cannot be renewed: stopping the command")
+    if (returncode := await exited) < 0:
+        lock_supervisor.kill_descendants()
+    if lost:
+        raise LockLost(f"the lock {held.name} was lost; the command was stopped", hint="see `skerry status`")
+    return lock_supervisor.exit_code(returncode)

@@ -152,3 +152,33 @@ async def test_a_lock_can_be_given_back_after_a_wrong_name_was_tried(tmp_path: P
             assert await client.release_lock("deploy", lock.session) == given_back
             assert (await client.locks())["locks"] == []
             await lock.release()
+
+
+@pytest.mark.parametrize(
+    ("script", "victim", "number"),
+    [
+        ("sh -c 'trap \"sleep 1; exit\" TERM; echo $$ $0; while :; do sleep 0.1; done' $PPID; :", "cli", "SIGTERM"),
+        ("setsid sleep 1 & echo $! $PPID", "cli", "SIGCONT"),
+        ("setsid sleep 60 & echo $! $PPID; wait", "cli", "SIGKILL"),
+        ("sleep 60 & echo $! $PPID; wait", "cli", "SIGSTOP"),
+        ("sleep 60 & echo $! $PPID; wait", "supervisor", "SIGKILL"),
+    ],
+    ids=["slow-cleanup", "daemon", "cli-killed", "cli-suspended", "supervisor-killed"],
+)
+async def test_children_exit_before_the_next_holder(tmp_path: Path, script: str, victim: str, number: str) -> None:
+    async with ReplicaCluster(tmp_path, 1) as cluster:
+        await cluster.start()
+        await cluster.formed()
+        cli = await command_under_lock(cluster, "a", "--ttl", "2s", "--", "sh", "-c", script)
+        assert cli.stdout is not None
+        child, supervisor = map(int, (await cli.stdout.readline()).split())
+        os.kill(cli.pid if victim == "cli" else supervisor, signal.Signals[number])
+        try:
+            async with client_of(cluster) as client, client.lock("a", wait_s=20):
+                with pytest.raises(ProcessLookupError):
+                    os.kill(child, signal.SIGKILL)
+        finally:
+            if number == "SIGSTOP":
+                cli.send_signal(signal.SIGCONT)
+            _, stderr = await cli.communicate()
+        assert (b"lock-lost" in stderr) == (number == "SIGSTOP")
