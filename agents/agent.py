@@ -3,7 +3,7 @@
 Owns: wiring, the order of starting and ending, what a signal means.
 Must not know: rules about workloads (`agents.reconcile`) or frames (`agents.session`).
 
-The agent never forks: the sandboxer is the parent of all workloads and outlives it.  Killed or
+The agent never forks a workload: the sandboxer is their parent and outlives it.  Killed or
 ended, an agent leaves workloads running, and the next one on the directory adopts them; with
 ``agent.stop_workloads_on_exit`` an *ordered* end stops everything and reports the exits first.
 """
@@ -26,7 +26,7 @@ from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionReject
 from agents.home import Home
 from agents.log_files import LogFiles
 from agents.logs import Logs, ReadOutput
-from agents.pressure import DiskPressure, is_full
+from agents.pressure import DiskCollector, DiskPressure, is_full
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter
 from agents.runner import Runner
@@ -77,6 +77,7 @@ class Agent:
         host: Host | None = None,
         read_output: ReadOutput | None = None,
         disk_is_full: Callable[[], bool] | None = None,
+        collector: DiskCollector | None = None,
     ) -> None:
         self.news = asyncio.Event()
         self._connect = connect
@@ -98,6 +99,7 @@ class Agent:
         self._usage = UsageBook()
         self._lease = lease.LeaseLog(lease_sample(tracer.heartbeat_sample))
         self._pressure = DiskPressure(disk_is_full or partial(is_full, home.directory))
+        self._collector = collector
         self._logs = Logs(read_output or LogFiles(home.directory).read, self._reconciler.live_epochs)
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.dice, host.network)
         self._client: SandboxClient | None = None
@@ -155,8 +157,9 @@ class Agent:
     async def _serve(self, client: SandboxClient) -> None:
         """Work with one sandboxer; raises SandboxerGone when it goes."""
         runner = Runner(
-            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, changed=self.news.set
-        )
+            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, changed=self.news.set,
+            collector=self._collector,
+        )  # fmt: skip
         await runner.adopt()
         if client.incarnation != self._sandboxer:
             self._sandboxer = client.incarnation
@@ -359,7 +362,8 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
         )
         try:
             tracer.emit("note", text="agent started")
-            await Agent(settings, home, tracer, lambda: connect_sandboxer(settings, tracer), host=host).run(stop)
+            connect = partial(connect_sandboxer, settings, tracer)
+            await Agent(settings, home, tracer, connect, host=host, collector=DiskCollector(home.directory)).run(stop)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()

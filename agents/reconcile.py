@@ -123,6 +123,14 @@ class Reconciler:
         waiting = [key for key in self._assignments if key not in self._records and key not in self._settled]
         return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
 
+    def storage_requests(self) -> dict[Key, int]:
+        """Return the storage request, in bytes, of every attempt that is live or waiting to start."""
+        requests = dict.fromkeys(self.live(), 0)
+        for key, assignment in self._assignments.items():
+            if key in requests or self._may_start(key):
+                requests[key] = assignment.booked.storage_bytes
+        return requests
+
     def can_take(self, wanted: Desired) -> bool:
         """Whether it is a whole set, or changes the one that is known here."""
         return not wanted.since or (wanted.generation, wanted.since) == self._seen

@@ -15,6 +15,7 @@ from typing import Any
 
 import structlog
 
+from agents.pressure import DiskCollector
 from agents.reconcile import (
     EXITED,
     RUNNING,
@@ -38,6 +39,7 @@ log = structlog.get_logger(__name__)
 
 STARTS_AT_ONCE = 64
 RETRY_S = 0.5
+COLLECT_INTERVAL_S = 1.0
 JOURNAL_PATIENCE_S = 10.0
 """A node that cannot write down what it starts may recover so long; then the work is given back."""
 DETAIL_CHARS_MAX = 512
@@ -69,7 +71,9 @@ class Runner:
         *,
         emit: Callable[..., Any],
         changed: Callable[[], None],
+        collector: DiskCollector | None,
     ) -> None:
+        self._collector = collector
         self._client = client
         self._reconciler = reconciler
         self._reporter = reporter
@@ -111,6 +115,8 @@ class Runner:
                 tasks.create_task(self._follow())
                 tasks.create_task(self._renew())
                 tasks.create_task(self._measure(usage_s))
+                if self._collector is not None:
+                    tasks.create_task(self._collect(self._collector))
         finally:
             self._tasks = None
             if self._retry is not None:
@@ -158,6 +164,8 @@ class Runner:
 
     async def _start(self, order: StartWorkload) -> None:
         assignment = order.assignment
+        if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
+            await self._collector.before_start(self._reconciler.storage_requests, assignment.booked.storage_bytes)
         async with self._turns:
             if not self.starts_allowed:
                 return
@@ -221,6 +229,11 @@ class Runner:
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
             self.take(self._reconciler.observed(status_of(event.record)))
+
+    async def _collect(self, collector: DiskCollector) -> None:
+        while True:
+            await collector.collect(self._reconciler.storage_requests)
+            await asyncio.sleep(COLLECT_INTERVAL_S)
 
     async def _measure(self, usage_s: float) -> None:
         while True:

@@ -12,6 +12,7 @@ from cluster.http import Call
 from raft.status import LEARNER, Standing
 from scheduler.api.nodes import join_all
 from scheduler.api.services import Services, holders, in_parts
+from scheduler.model import DISK_PRESSURE
 from scheduler.roster import UNREACHABLE, Row, Verdict, verdict
 
 NAMES_PER_ALERT_MAX = 5
@@ -73,6 +74,8 @@ def node_problems(node: dict[str, Any]) -> Iterator[str]:
         yield "lost (if gone for good, use `skerry node rm`)"
     elif not node["connected"]:
         yield "disconnected"
+    elif f"{DISK_PRESSURE}:NoSchedule" in node["taints"]:
+        yield "disk pressure, not accepting new allocations"
 
 
 def replica_alerts(rows: Sequence[Row], quorum: Verdict) -> Iterator[str]:

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agents.pressure import FULL, STAYS_S, DiskPressure, is_full
+from agents.pressure import FULL, STAYS_S, DiskCollector, DiskPressure, is_full
+from scheduler.api.status import node_problems
+from scheduler.taints import spelled
 
 MIB = 1 << 20
 
@@ -47,3 +49,42 @@ def test_the_taint_stays_for_a_while_after_the_last_shortage():
     full = False
     assert pressure.taints(7.0 + STAYS_S - 0.1) == (FULL,)
     assert pressure.taints(7.0 + STAYS_S) == ()
+
+
+def test_status_reports_disk_pressure():
+    (problem,) = node_problems({"state": "ready", "connected": True, "taints": [spelled(FULL)]})
+    assert "disk pressure" in problem
+
+
+@pytest.mark.parametrize(
+    ("other_bytes", "other_inodes", "requested", "scratch_left", "logs_left"),
+    [
+        (0, 0, 0, [8, 9, 10], [8, 9, 10]),
+        (0, 0, 40, [8, 10], [8, 9, 10]),
+        (30, 0, 0, [8, 10], [8, 9, 10]),
+        (0, 80, 0, [8, 10], [8, 9, 10]),
+        (73, 0, 0, [8], [8, 10]),
+        (79, 0, 0, [8], [8]),
+    ],
+)
+async def test_collector_deletes_oldest_scratch_first_and_logs_last(
+    monkeypatch, tmp_path, other_bytes, other_inodes, requested, scratch_left, logs_left
+):
+    attempts = {epoch: tmp_path / "allocations" / f"default_j.0@{epoch}" for epoch in (8, 9, 10)}
+    for path in attempts.values():
+        (path / "work/tmp").mkdir(parents=True)
+        (path / "work/tmp/data").touch()
+        (path / "work/link").symlink_to(attempts[8])
+        (path / "stdout").touch()
+
+    def left(file):
+        return [epoch for epoch, path in attempts.items() if (path / file).exists()]
+
+    def statvfs(_):
+        scratch, logs = len(left("work/tmp/data")), len(left("stdout"))
+        free, inodes = 100 - other_bytes - 20 * scratch - logs, 100 - other_inodes - scratch - logs
+        return SimpleNamespace(f_frsize=1, f_blocks=100, f_bavail=max(0, free), f_files=100, f_favail=inodes)
+
+    monkeypatch.setattr(os, "statvfs", statvfs)
+    await DiskCollector(tmp_path).collect(lambda: {("default/j.0", 8): requested})
+    assert (left("work/tmp/data"), left("stdout")) == (scratch_left, logs_left)
