@@ -6,6 +6,7 @@ Owns: the words.  Must not know: who may leave next (`scheduler.rollout`).
 from __future__ import annotations
 
 from collections import Counter
+from itertools import takewhile
 from typing import Any
 
 from scheduler.engine import between, neighbours
@@ -19,6 +20,23 @@ def waits_for(books: Books, slot: int) -> list[dict[str, Any]]:
     there = Counter(attempts.job[row] for row in books.nodes.rows[slot] if not attempts.stop_index[row])
     jobs = sorted((books.jobs.by_number[number] for number in there), key=lambda job: job.id)
     return [{"job": job.id, "allocations": there[job.number], "why": _why(books, job)} for job in jobs]
+
+
+def displaced(books: Books, slot: int) -> list[dict[str, Any]]:
+    """List ``{job, allocations}`` for service allocations that left a node and have not started anywhere since."""
+    attempts, rows = books.attempts, books.attempts.used_rows()
+    rows = rows[attempts.node.gather(rows) == slot]
+    counts = Counter[str]()
+    for number, ordinal in dict.fromkeys((attempts.job[row], attempts.ordinal[row]) for row in rows.tolist()):
+        job = books.jobs.by_number[number]
+        if job.spec.workload.kind != "service":
+            continue
+        newest = job.newest_row(ordinal)
+        later = list(takewhile(lambda row: attempts.node[row] != slot, attempts.chain(newest)))
+        starting = bool(later) and books.is_live(newest) and not attempts.stop_index[newest]
+        if (ordinal in job.waiting or starting) and not any(attempts.started_ms[row] for row in later):
+            counts[job.id] += 1
+    return [{"job": job, "allocations": count} for job, count in sorted(counts.items())]
 
 
 def staying(books: Books, job: JobRecord) -> str:

@@ -23,7 +23,7 @@ from scheduler.quotas import spelled_all
 from scheduler.session import Assignment, StopOrder
 from scheduler.state.allocations import IS_LIVE, NONE, STATE_CODE, STATES
 from scheduler.state.books import Books
-from scheduler.state.drains import waits_for
+from scheduler.state.drains import displaced, waits_for
 from scheduler.state.jobs import JobRecord
 from scheduler.state.listing import Listing, attempts_shown
 from scheduler.taints import spelled
@@ -329,6 +329,7 @@ def node_detail(books: Books, slot: int) -> dict[str, Any]:
     placed = sorted(books.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
     return {
         **node(books, slot),
+        **({"displaced": displaced(books, slot)} if slot in books.nodes.draining else {}),
         "allocations": [_attempt(books, row) for row in placed],
         "ports": [shown_port(port) for port, holders in sorted(books.nodes.port_holders.items()) if slot in holders],
         "stops": [

@@ -98,7 +98,9 @@ def cordon_node(target: Target, name: str) -> int:
 
 @node.command("drain")
 @click.argument("name")
-@click.option("--wait/--no-wait", "wait", default=False, help="Wait until nothing is left on the node.")
+@click.option(
+    "--wait/--no-wait", "wait", default=False, help="Wait until the node is empty and its services run elsewhere."
+)
 @click.option(
     "--wait-timeout", "wait_s", type=click.FloatRange(0, 86_400), default=600.0, show_default=True,
     help="Seconds to wait.",
@@ -108,14 +110,16 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
     """Place nothing new on the node, and move what runs there elsewhere.
 
     Services move as many allocations at a time as their strategy and their disruption budget allow; batches may finish.
-    To end everything there at once, whatever budgets say, taint the node with drain=now:NoExecute.  Exits 3 when --wait
-    was in vain.
+    To end everything there at once, whatever budgets say, taint the node with drain=now:NoExecute.
+
+    A service is stopped even if no other node has room, unless its disruption budget forbids that. --wait names such
+    services, and exits 3 if the node is not empty or they are not running by the timeout.
     """
     answer = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
     if target.output == "json":
         print_json(answer)
     else:
-        left = answer["allocations"]
+        left = answer["allocations"] or answer["displaced"]
         print(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
         for line in _waiting_words(answer):
             print(f"  {line}")
@@ -128,7 +132,7 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
     try:
         async with asyncio.timeout(wait_s) if wait_s else contextlib.nullcontext():
             told: dict[str, Any] = {}
-            while wait_s and left["allocations"]:
+            while wait_s and (left["allocations"] or left["displaced"]):
                 if left != told:
                     words = [f"{len(left['allocations'])} left", *_waiting_words(left)]
                     progress(f"  {'; '.join(words)}")
@@ -137,6 +141,11 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
                 left = await _left(client, name)
     except TimeoutError:
         still, why = left["allocations"], "; ".join(_waiting_words(left)) or "their ends are not reported yet"
+        if not still:
+            raise NotPlaced(
+                f"after {wait_s:g} s {name} is empty, but {why}",
+                hint=f"add capacity, or undo the drain with `skerry node uncordon {name}`",
+            ) from None
         raise NotPlaced(
             f"after {wait_s:g} s {len(still)} allocations are still on {name}: {why}",
             hint=f"`skerry explain {still[0].rpartition('.')[0]}` says how its job stands; batches may finish",
@@ -145,16 +154,28 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
 
 
 async def _left(client: Client, name: str) -> dict[str, Any]:
-    """What is still on a node, and why."""
+    """Return the allocations that are still on a node, the services that have not restarted elsewhere, and why."""
     node = await client.node(name)
-    return {"allocations": [each["id"] for each in node["allocations"]], "waits_for": node.get("waits_for", [])}
+    displaced = node.get("displaced", [])
+    for each in displaced[:JOBS_NAMED]:
+        each["why"] = (await client.job(each["job"]))["reason"] or "starting"
+    allocations = [each["id"] for each in node["allocations"]]
+    return {"allocations": allocations, "waits_for": node.get("waits_for", []), "displaced": displaced}
 
 
 def _waiting_words(node: dict[str, Any]) -> list[str]:
     """For whom the drain of a node waits, and why, a line a job."""
     jobs = node.get("waits_for", [])
     lines = [f"waits for {each['allocations']} of {each['job']}: {each['why']}" for each in jobs[:JOBS_NAMED]]
-    return [*lines, f"and for {len(jobs) - JOBS_NAMED} other jobs"] if jobs[JOBS_NAMED:] else lines
+    if jobs[JOBS_NAMED:]:
+        lines.append(f"and for {len(jobs) - JOBS_NAMED} other jobs")
+    displaced = node.get("displaced", [])
+    for each in displaced[:JOBS_NAMED]:
+        why = each.get("why") or f"see `skerry explain {each['job']}`"
+        lines.append(f"{each['job']} has {each['allocations']} allocation(s) not running elsewhere: {why}")
+    if displaced[JOBS_NAMED:]:
+        lines.append(f"so do {len(displaced) - JOBS_NAMED} other jobs (see `skerry node show -o json`)")
+    return lines
 
 
 @node.command("uncordon")

@@ -156,6 +156,21 @@ def test_a_cluster_goes_on_without_the_replica_that_was_removed_from_it(tmp_path
         cluster.json("dev", "stop")
 
 
+def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):
+    cluster, file = Cluster(tmp_path / "c"), tmp_path / "only.yaml"
+    file.write_text("{name: only, command: [/bin/sleep, '300'], minReadySeconds: 0}")
+    cluster.start("--replicas", "1", "--agents", "1")
+    try:
+        cluster.json("run", str(file), "--wait")
+        drain = cluster.run("node", "drain", "a1", "--wait", "--wait-timeout", "4")
+        assert drain.returncode == 3
+        assert "a1 is empty, but default/only has 1 allocation(s) not running elsewhere" in drain.stderr
+        cluster.json("stop", "only")
+        assert cluster.json("node", "drain", "a1", "--wait")["displaced"] == []
+    finally:
+        cluster.run("dev", "stop")
+
+
 def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "1")

@@ -228,6 +228,28 @@ def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
     assert cluster.running() == 3
 
 
+def test_drained_service_is_displaced_until_its_replacement_runs() -> None:
+    cluster = Cluster("a1")
+
+    def displaced() -> Any:
+        return (cluster.state.node("a1") or {})["displaced"]
+
+    cluster.cordon("a1", "draining")
+    assert displaced() == []
+    cluster.cordon("a1", "ready")
+    cluster.submit(web("1", 1))
+    cluster.settle(seconds=8)
+    cluster.cordon("a1", "draining")
+    assert displaced() == []
+    cluster.settle(seconds=2)
+    assert displaced() == [{"job": WEB, "allocations": 1}]
+    cluster.register("a2")
+    assert cluster.schedule().placed
+    assert displaced() == [{"job": WEB, "allocations": 1}]
+    cluster.nodes_act()
+    assert displaced() == []
+
+
 def test_a_batch_on_a_drained_node_may_finish() -> None:
     cluster = Cluster("a1")
     cluster.submit(job("sum", kind="batch"))
