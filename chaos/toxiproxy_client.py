@@ -77,7 +77,12 @@ class _Requests:
         if self._token is not None:
             headers["Authorization"] = f"Bearer {self._token}"
         answer = self._session.request(method, headers=headers, **call)
-        if answer.status_code >= 500 or answer.status_code in (401, 403, 413):
+        if answer.status_code == 401:
+            raise ProxyRefused(
+                f"the proxy answered 401: {_reason(answer)}",
+                hint="pass the cluster's API token with --token, or set TOXIPROXY_AUTH_TOKEN",
+            )
+        if answer.status_code >= 500 or answer.status_code in (403, 413):
             raise ProxyRefused(f"the proxy answered {answer.status_code}: {_reason(answer)}")
         return answer
 

@@ -55,10 +55,10 @@ say "a job that must wait: accepted, but not placed in time (exit code 3)"
 expect 3 skerry run examples/waiting.toml --wait --wait-timeout 3
 
 say "the leader is killed, restarted, and catches up"
-run skerry chaos run leader-killed --seed 1
+run skerry chaos run leader-killed --seed 1 | tee "$out/leader-killed.txt"
 
 say "the leader of this moment is cut off alone through the proxy's HTTP API, and healed"
-run skerry chaos run minority-leader --backend proxy --seed 2
+run skerry chaos run minority-leader --backend proxy --seed 2 | tee "$out/minority-leader.txt"
 
 say "where things stand"
 run skerry status
@@ -69,9 +69,20 @@ run skerry dev stop
 run skerry trace explain "$SKERRY_DIR/trace"
 
 say "and the trace checked"
-run skerry trace check "$SKERRY_DIR/trace"
+run skerry trace check "$SKERRY_DIR/trace" | tee "$out/check.txt"
 
 say "and drawn as one page"
 run skerry trace view "$SKERRY_DIR/trace" --out "$out/demo.html"
 
-say "done; the trace is in $SKERRY_DIR/trace, its page is $out/demo.html"
+say "summary"
+echo "Ran a service and a batch job, and showed a job that failed, one that was rejected and one that stayed pending."
+metric() { sed -n "s/^  $1 = //p" "$out/$scenario.txt"; }
+for scenario in leader-killed minority-leader; do
+  grep "^$scenario: " "$out/$scenario.txt"
+  echo "  $(metric acked) writes acknowledged, $(metric acked_lost) lost; longest outage $(metric unavailable_ms) ms"
+  echo "  $(metric placed_during_fault) allocations placed and started during the fault"
+done
+grep '^invariants: ' "$out/check.txt"
+echo
+echo "Trace:      $PWD/$SKERRY_DIR/trace"
+echo "Trace page: $PWD/$out/demo.html (open it in a browser)"

@@ -6,6 +6,7 @@ Owns: starting and ending.  Must not know: what is proxied.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import json
 import signal
 import tomllib
@@ -34,7 +35,7 @@ class ProxyConfig(Struct, frozen=True, kw_only=True):
 
     `listen`: ``host:port`` of the API.  `proxies`: a JSON or TOML file, a list of
     ``{name, listen, upstream}`` (in TOML under ``[[proxies]]``).  `trace`: folder of the trace.
-    `token`: bearer token asked of every caller; None = none.
+    `token`: bearer token asked of every caller; None is allowed on loopback only.
     """
 
     listen: str = "127.0.0.1:8474"
@@ -91,6 +92,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
     )
     try:
         host, port = _address(config.listen)
+        _check_token(config.token, host)
         await _populate(registry, config.proxies)
         await runner.setup()
         try:
@@ -113,6 +115,18 @@ async def _populate(registry: Registry, path: Path | None) -> None:
         await registry.populate(load_proxies(path))
     except (BadRequest, OSError) as error:
         raise ProxyConfigInvalid(f"{path}: {error}", hint="correct the file or free the port") from None
+
+
+def _check_token(token: str | None, host: str) -> None:
+    hint = "pass --token-file, or set TOXIPROXY_AUTH_TOKEN"
+    if token is not None and not token.strip():
+        raise ProxyConfigInvalid("the chaos proxy's token is empty", hint=hint)
+    try:
+        loopback = ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        loopback = host == "localhost"
+    if token is None and not loopback:
+        raise ProxyConfigInvalid(f"the chaos proxy needs a token to listen on {host}", hint=hint)
 
 
 def _address(text: str) -> tuple[str, int]:

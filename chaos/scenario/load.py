@@ -13,11 +13,13 @@ import asyncio
 from typing import Any
 
 from chaos.scenario.backend import Api, Emitter, NotSent, Unanswered
+from chaos.scenario.measures import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.model import Load, seconds
 
 ASK_AGAIN_S = 10.0
 """How long unknown outcomes may take to resolve after the heal."""
 ASK_AGAIN_AFTER_S = 0.5
+STOP_TIMEOUT_S = 3.0
 INFLIGHT_MAX = 64
 """Requests of one client under way; past this it skips a turn."""
 
@@ -29,9 +31,11 @@ class LoadGenerator:
         asked: requests sent so far.
         acknowledged: (loop time, index) of every acknowledged write, in order.
         unknown: request id → job, of those that nobody answered.
+        accepted: IDs of the jobs with an acknowledged submission.
     """
 
-    def __init__(self, load: Load, api: Api, trace: Emitter, run: str) -> None:
+    def __init__(self, load: Load, api: Api, trace: Emitter, run: str, duration_s: float) -> None:
+        self._duration_s = duration_s
         self._load = load
         self._api = api
         self._trace = trace
@@ -41,19 +45,25 @@ class LoadGenerator:
         self.failed = 0
         self.acknowledged: list[tuple[float, int]] = []
         self.unknown: dict[str, str] = {}
+        self.accepted: set[str] = set()
+        self._to_stop: set[str] = set()
 
     async def run(self, stop: asyncio.Event) -> None:
         """Submit until `stop`, then wait for what is under way."""
+        self._trace.emit("note", text=LOAD_STARTED, run=self._run)
         async with asyncio.TaskGroup() as tasks:
             for number, replica in enumerate(self._api.replicas):
                 tasks.create_task(self._client(number, replica, stop))
             tasks.create_task(self._ask_again(stop))
+            await stop.wait()
+            self._trace.emit("note", text=LOAD_STOPPED, run=self._run)
 
     async def _client(self, number: int, replica: str, stop: asyncio.Event) -> None:
         loop = asyncio.get_running_loop()
         clients = len(self._api.replicas)
         period = clients / self._load.per_second
-        due = loop.time() + period * number / clients
+        start = loop.time()
+        due = start + period * number / clients
         turn = 0
         async with asyncio.TaskGroup() as requests:
             under_way: set[asyncio.Task[None]] = set()
@@ -61,30 +71,40 @@ class LoadGenerator:
                 due = max(due + period, loop.time())
                 turn += 1
                 if len(under_way) < INFLIGHT_MAX:
-                    job = f"{self._run}-{(turn * clients + number) % self._load.jobs}"
+                    job = self._job_name(turn * clients + number, loop.time() - start)
                     task = requests.create_task(self._submit(f"{self._run}.{replica}.{turn}", job, replica))
                     under_way.add(task)
                     task.add_done_callback(under_way.discard)
+
+    def _job_name(self, sequence: int, elapsed_s: float) -> str:
+        jobs = self._load.jobs
+        if self._load.order == "sequential":
+            sequence = int(jobs * elapsed_s / self._duration_s) if elapsed_s < self._duration_s else jobs - 1
+        return f"{self._run}-{sequence % jobs}"
 
     async def _ask_again(self, stop: asyncio.Event) -> None:
         """Ask for unknown outcomes soon: a job remembers its latest request ids only."""
         turn = 0
         while not await _is_set_within(stop, ASK_AGAIN_AFTER_S):
             for request, job in list(self.unknown.items())[:INFLIGHT_MAX]:
+                if stop.is_set():
+                    return
                 replicas = self._api.replicas
                 turn += 1
                 await self._submit(request, job, replicas[turn % len(replicas)])
 
     async def _submit(self, request: str, job: str, replica: str) -> None:
         self.asked += 1
+        self._to_stop.add(job)
         key = f"default/{job}"
         common = {"id": request, "client": f"client-{replica}", "op": "submit", "key": key}
         self._trace.emit("op", ph="invoke", value={}, **common)
         body = {"job": self._job(job), "request_id": request}
-        phase, value, code = await self._call(replica, "/v1/jobs", body)
+        phase, value, code = await self._call(replica, "/v1/jobs", body, self._timeout_s)
         self._trace.emit("op", ph=phase, value=value, code=code, **common)
         if phase == "ok":
             self.acknowledged.append((asyncio.get_running_loop().time(), value["index"]))
+            self.accepted.add(key)
             self.unknown.pop(request, None)
         elif phase == "info":
             self.unknown[request] = job
@@ -102,10 +122,12 @@ class LoadGenerator:
             "terminationGracePeriodSeconds": load.grace,
         }
 
-    async def _call(self, replica: str, path: str, body: dict[str, Any]) -> tuple[str, dict[str, Any], str]:
+    async def _call(
+        self, replica: str, path: str, body: dict[str, Any], timeout_s: float
+    ) -> tuple[str, dict[str, Any], str]:
         """(phase, value, code) of one request."""
         try:
-            answer = await self._api.ask(replica, path, body=body, timeout_s=self._timeout_s)
+            answer = await self._api.ask(replica, path, body=body, timeout_s=timeout_s)
         except NotSent:
             return "fail", {}, "unreachable"
         except Unanswered as error:
@@ -128,18 +150,22 @@ class LoadGenerator:
                             await self._submit(request, job, replica)
                             if request not in self.unknown:
                                 break
+                    if self.unknown:
+                        await asyncio.sleep(ASK_AGAIN_AFTER_S)
         except TimeoutError:
             pass
         return len(self.unknown)
 
-    async def stop_jobs(self) -> None:
-        """Stop the jobs that this load made, so that nothing of it runs on."""
-        for number in range(self._load.jobs if self._load.replicas else 0):
-            path = f"/v1/jobs/default/{self._run}-{number}/stop"
-            for replica in self._api.replicas:
-                phase, _, _ = await self._call(replica, path, {"request_id": f"{self._run}.stop.{number}"})
-                if phase == "ok":
+    async def stop_jobs(self) -> bool:
+        """Try to stop every job that may have been created. Returns True when none is left; otherwise call again."""
+        for replica in self._api.replicas:
+            for job in sorted(self._to_stop):
+                path, body = f"/v1/jobs/default/{job}/stop", {"request_id": f"{job}.stop"}
+                phase, _, code = await self._call(replica, path, body, STOP_TIMEOUT_S)
+                if phase != "ok" and code != "no-such-job":
                     break
+                self._to_stop.remove(job)
+        return not self._to_stop
 
 
 async def _is_set_within(event: asyncio.Event, wait_s: float) -> bool:

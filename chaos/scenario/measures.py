@@ -9,37 +9,62 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from chaos.trace.checkers.acknowledged import acknowledged_writes, lost_answers
+from chaos.trace.checkers.acknowledged import lost_answers
 from chaos.trace.checkers.links import full_cuts
 from chaos.trace.events import Event, Trace
-from chaos.trace.runs import Attempt, gap_ms, overlap_ms, successions
+from chaos.trace.faults import afflictions
+from chaos.trace.runs import Attempt, attempts, gap_ms, meetings, overlap_ms, successions
 
 OWN_FAULTS = ("partition", "cut", "isolate", "delay", "kill", "pause")
+LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
+"""Texts of the trace notes that delimit the load period."""
+ROUNDING_S = 0.002
+"""A heal event reports two durations in whole milliseconds, so the start derived from them can be this early."""
 
 
-def since_run(trace: Trace, run: str) -> tuple[list[Event], list[Event]]:
-    """(the faults that scenario run `run` fired, the answered writes of its load), in order.
+def _faults(trace: Trace, run: str) -> list[Event]:
+    return [e for e in trace.kind("fault") if e.f.get("kind") in OWN_FAULTS and e.text("id").startswith(f"{run}-")]
 
-    That it stops its jobs, once all has settled, is not load: nobody asked for a write meanwhile.
-    """
-    faults = [e for e in trace.kind("fault") if e.f.get("kind") in OWN_FAULTS and e.text("id").startswith(f"{run}-")]
-    answers = [e for e in acknowledged_writes(trace) if e.text("id").startswith(f"{run}.") and e.f["op"] == "submit"]
-    return faults, answers
+
+def _requests(trace: Trace, run: str, phase: str) -> dict[str, Event]:
+    """The first event of this phase for each submission, as its client saw it: a response may never arrive."""
+    found: dict[str, Event] = {}
+    for event in trace.kind("op"):
+        by_client = event.text("id").startswith(f"{run}.") and not event.text("client").startswith("api-")
+        if by_client and event.f.get("op") == "submit" and event.f.get("ph") == phase:
+            found.setdefault(event.text("id"), event)
+    return found
+
+
+def _note_ms(trace: Trace, run: str, text: str) -> int | None:
+    return next((e.ms for e in trace.kind("note") if e.text("run") == run and e.text("text") == text), None)
+
+
+def _start_ms(trace: Trace, run: str) -> int | None:
+    """The time of the first fault or, without faults, the start of the load."""
+    faults = _faults(trace, run)
+    return faults[0].ms if faults else _note_ms(trace, run, LOAD_STARTED)
+
+
+def _is_own(allocation: str, run: str) -> bool:
+    return allocation.startswith(f"default/{run}-")
 
 
 def metrics(trace: Trace, run: str) -> dict[str, int | None]:
-    """The numbers of one scenario run."""
-    faults, answers = since_run(trace, run)
-    start = faults[0].ms if faults else None
+    """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
+    answers = list(_requests(trace, run, "ok").values())
+    start = _start_ms(trace, run)
     elected = [e for e in _elections(trace) if start is not None and e.ms >= start]
+    lost = [e for e in lost_answers(trace) if e.text("id").startswith(f"{run}.")]
     return {
-        "unavailable_ms": longest_gap_ms(answers),
+        "unavailable_ms": _unavailable_ms(trace, run, answers),
         "elect_ms": elected[0].ms - start if elected and start is not None else None,
         "acked": len(answers),
-        "acked_lost": len([e for e in lost_answers(trace) if e.text("id").startswith(f"{run}.")]),
-        "double_run_ms": double_run_ms(trace),
+        "acked_lost": len(lost) if answers and trace.voters else None,
+        "placed_during_fault": _placed_during_fault(trace, run),
+        "double_run_ms": double_run_ms(trace, run),
         **_of_replacements(trace, run, start),
-        "elections": len(elected),
+        "elections": len(elected) if start is not None and trace.voters else None,
     }
 
 
@@ -50,7 +75,7 @@ def _of_replacements(trace: Trace, run: str, start: int | None) -> dict[str, int
     return {
         "replaced": len(found),
         "replaced_ms": max((newer.start_ms - start for _, newer in found), default=None) if start is not None else None,
-        "overlap_ms": sum(overlap_ms(older, newer) for older, newer in found if not older.keeps) if found else None,
+        "overlap_ms": sum(overlap_ms(older, newer) for older, newer in found) if found else None,
         "gap_ms": min(gaps, default=None),
     }
 
@@ -64,46 +89,65 @@ def _elections(trace: Trace) -> list[Event]:
     return sorted(terms.values(), key=lambda e: e.hlc)
 
 
-def longest_gap_ms(answers: list[Event]) -> int | None:
-    """Longest time between two acknowledged writes; None with fewer than two."""
-    gap = longest_gap(answers)
-    return None if gap is None else gap[1].ms - gap[0].ms
-
-
-def longest_gap(answers: list[Event]) -> tuple[Event, Event] | None:
-    """The two consecutive answers that lie furthest apart."""
-    if len(answers) < 2:
+def _unavailable_ms(trace: Trace, run: str, answers: list[Event]) -> int | None:
+    """The longest part of the load period without an acknowledged write, including its start and its end."""
+    start, end = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
+    if start is None or end is None:
         return None
-    return max(pairwise(answers), key=lambda pair: pair[1].ms - pair[0].ms)
+    times = [start, *(e.ms for e in answers if start <= e.ms <= end), end]
+    return max(later - earlier for earlier, later in pairwise(times))
 
 
-def double_run_ms(trace: Trace) -> int:
-    """Time in which two attempts of one allocation ran at once, as the nodes saw it."""
-    return sum(overlap_ms(older, newer) for older, newer in successions(trace) if not older.keeps)
+def double_run_ms(trace: Trace, run: str) -> int | None:
+    """Total time in which an allocation of the load ran twice, even if its job allows that. None if none ran."""
+    if not any(_is_own(allocation, run) for allocation in attempts(trace)):
+        return None
+    return sum(overlap_ms(older, newer) for older, newer in meetings(trace) if _is_own(older.allocation, run))
 
 
 def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
-    """Attempts that began on another node after the run's first fault, each with the one it replaced."""
-    faults, _ = since_run(trace, run)
-    if not faults:
-        return []
-    start = faults[0].ms
+    """(replaced attempt, replacement) for the load's allocations that changed node after the first fault."""
+    start = _start_ms(trace, run)
     return [
-        (older, newer) for older, newer in successions(trace) if newer.start_ms >= start and older.node != newer.node
+        (older, newer)
+        for older, newer in successions(trace)
+        if _is_own(older.allocation, run) and start is not None and newer.start_ms >= start and older.node != newer.node
     ]
+
+
+def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> int:
+    """Count the spans that begin and end while one fault of the run is fully in effect."""
+    own = {event.ref for event in _faults(trace, run)}
+    faults = [each for each in trace.derive(afflictions) if each.fault.ref in own]
+    return sum(any(fault.lasts_through(begin.t - ROUNDING_S, end.t) for fault in faults) for begin, end in spans)
+
+
+def _placed_during_fault(trace: Trace, run: str) -> int:
+    """Count the load's allocations that were both placed and started during a fault."""
+    binds: dict[tuple[str, int], Event] = {}
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind" and _is_own(event.text("allocation"), run):
+            binds.setdefault((event.text("allocation"), event.number("epoch")), event)
+    starts = {(each.allocation, each.epoch): each.started for found in attempts(trace).values() for each in found}
+    return _during_fault(trace, run, [(bind, starts[key]) for key, bind in binds.items() if key in starts])
+
+
+def _leader_changed(trace: Trace, start_ms: int) -> bool:
+    """Whether a different replica became the leader; a re-election is no change."""
+    return any(new.ms >= start_ms and new.n != old.n for old, new in pairwise(_elections(trace)))
 
 
 def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     """Which situations the run reached; a scenario that misses its own proves little."""
-    faults, answers = since_run(trace, run)
-    heals = [e for e in trace.kind("heal") if e.text("id").startswith(f"{run}-")]
+    faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
-    end = heals[-1].ms if heals else None
-    unknown = any(e.f.get("ph") == "info" and e.text("id").startswith(f"{run}.") for e in trace.kind("op"))
+    sent = _requests(trace, run, "invoke")
+    writes = [(sent[id], answer) for id, answer in _requests(trace, run, "ok").items() if id in sent]
     return {
-        "leader-changed": start is not None and any(e.ms >= start for e in _elections(trace)),
-        "write-during-fault": start is not None and end is not None and any(start < e.ms < end for e in answers),
-        "unknown-outcome": unknown,
+        "leader-changed": start is not None and _leader_changed(trace, start),
+        "write-during-fault": _during_fault(trace, run, writes) > 0,
+        "placed-during-fault": _placed_during_fault(trace, run) > 0,
+        "unknown-outcome": bool(_requests(trace, run, "info")),
         "replaced": bool(replacements(trace, run)),
         "link-cut": any(
             heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1

@@ -28,7 +28,15 @@ _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0}
 _RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)/s")
 
 EVENTUALLY = ("leader", "all-placed", "state-hash-equal")
-SOMETIMES = ("leader-changed", "write-during-fault", "unknown-outcome", "link-cut", "process-restarted", "replaced")
+SOMETIMES = (
+    "leader-changed",
+    "write-during-fault",
+    "placed-during-fault",
+    "unknown-outcome",
+    "link-cut",
+    "process-restarted",
+    "replaced",
+)
 BUDGET = ("unavailable_ms", "elect_ms", "acked_lost", "double_run_ms", "elections", "replaced_ms", "overlap_ms")
 
 Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
@@ -48,7 +56,10 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     rate: str = "20/s"
     jobs: Annotated[int, Meta(ge=1, le=1000)] = 32
     """Different jobs; each is submitted again and again under new request ids."""
+    order: Literal["round-robin", "sequential"] = "round-robin"
+    """`sequential` gives each job an equal slice of the duration, so new allocations are needed throughout the run."""
     replicas: Annotated[int, Meta(ge=0, le=100)] = 0
+    """Allocations per job. With 0 the load only exercises the Raft log."""
     command: tuple[str, ...] = ("/bin/true",)
     kind: Literal["service", "batch"] = "batch"
     on_disconnect: Literal["keep", "stop"] = "keep"

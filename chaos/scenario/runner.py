@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any
 
 from msgspec import Struct
 
@@ -32,8 +31,13 @@ STEADY_TIMEOUT_S = 15.0
 REGISTERED_S = 5.0
 """How long agents may take to register, once the replicas are healthy."""
 HEAL_TIMEOUT_S = 30.0
+RECHECK_TIMEOUT_S = 10.0
+"""Minimum time for an `eventually` condition to hold again after the load has stopped."""
+CLEANUP_TIMEOUT_S = 30.0
 
 Say = Callable[[str], None]
+Condition = Callable[[str], Awaitable[bool]]
+"""Asks one replica whether an `eventually` expectation holds."""
 
 
 class RunResult(Struct, frozen=True):
@@ -76,9 +80,10 @@ class Run:
         self._say = say
         self._view = View(backend.api)
         self._injector = Injector(backend, self._view, dice, id)
-        self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id)
+        self._duration_s = seconds(scenario.duration, "duration")
+        self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self.id = id
-        self._waiting_before: set[str] = set()
+        self._held: list[str] = []
         self.failures: list[str] = []
         self.unknowns: list[str] = []
 
@@ -103,18 +108,30 @@ class Run:
             self.unknowns.append(f"a fault could not be injected: {error}")
             return
         self._say(f"{self._scenario.name}: steady; {status['leader']} leads term {status['term']}")
-        self._waiting_before = await self._view.waiting_jobs() or set()
+        try:
+            await self._run_load()
+            await self._settle()
+        finally:
+            await self._clean_up()
+
+    async def _run_load(self) -> None:
+        """Run the load and the faults. The `eventually` timers start at the last heal, while the load continues."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + self._duration_s
         stop = asyncio.Event()
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._load.run(stop))
-                tasks.create_task(self._faults(stop))
+                if await self._faults():
+                    for name, condition in self._conditions(under_load=True).items():
+                        tasks.create_task(self._expect_eventually(name, condition))
+                    await asyncio.sleep(max(0.0, end - loop.time()))
+                stop.set()
         finally:
             await self._heal_for_sure()
-        await self._settle()
 
-    async def _faults(self, stop: asyncio.Event) -> None:
-        """Fire and heal on time; the load ends with the scenario, also when a fault is refused."""
+    async def _faults(self) -> bool:
+        """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
         loop = asyncio.get_running_loop()
         start = loop.time()
         moments: list[tuple[float, int, Lease]] = []
@@ -130,11 +147,10 @@ class Run:
                 else:
                     await self._injector.heal(lease.id)
                     self._say(f"{at:g} s: {lease.id} healed; {len(self._load.acknowledged)} writes acknowledged")
-            await asyncio.sleep(max(0.0, start + seconds(self._scenario.duration, "duration") - loop.time()))
         except SkerryError as error:
             self.unknowns.append(f"{current} could not be injected: {error}")
-        finally:
-            stop.set()
+            return False
+        return True
 
     async def _heal_for_sure(self) -> None:
         healing = asyncio.ensure_future(self._injector.heal_all())
@@ -149,34 +165,52 @@ class Run:
             failed = [f"healing took more than {HEAL_TIMEOUT_S:g} s"]
         self.failures += [f"not healed: {each}" for each in failed]
 
-    async def _settle(self) -> None:
-        """What must hold eventually, counted from the last heal."""
-        loop = asyncio.get_running_loop()
-        healed = loop.time()
-        limits = self._scenario.expect.eventually
-        questions: dict[str, Callable[[], Any]] = {
-            "leader": self._view.led,
-            "all-placed": self._all_placed,
-            "state-hash-equal": self._view.alike,
+    def _conditions(self, *, under_load: bool) -> dict[str, Condition]:
+        """The scenario's `eventually` conditions. Under load they cover the writes acknowledged up to this call."""
+        view, load = self._view, self._load
+        index = max((index for _, index in load.acknowledged), default=0) if under_load else None
+        jobs = frozenset(load.accepted)
+        conditions: dict[str, Condition] = {
+            "leader": view.confirms_leader,
+            "all-placed": lambda replica: view.placed(replica, jobs or frozenset(load.accepted)),
+            "state-hash-equal": lambda replica: view.converged(replica, index),
         }
-        unknown = await self._load.resolve_unknown() if self._load.unknown else 0
-        if unknown:
+        return {name: conditions[name] for name in self._scenario.expect.eventually}
+
+    async def _expect_eventually(self, name: str, condition: Condition) -> None:
+        loop = asyncio.get_running_loop()
+        healed, limit = loop.time(), self._scenario.expect.eventually[name]
+        if name == "all-placed" and not self._scenario.load.replicas:
+            self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
+        elif await self._view.until_any(condition, seconds(limit, name)):
+            self._held.append(name)
+            self._say(f"{name} held {loop.time() - healed:.1f} s after the last heal")
+        else:
+            self.failures.append(f"{name} did not hold within {limit} after the last heal")
+
+    async def _settle(self) -> None:
+        """Resolve open requests, then check that the recovery lasted and covers the rest of the load."""
+        if unknown := await self._load.resolve_unknown():
             self.unknowns.append(f"{unknown} requests of unknown outcome could not be resolved")
-        for name, limit in limits.items():
-            limit_s = seconds(limit, name)
-            left = max(0.5, healed + limit_s - loop.time())
-            if await until(questions[name], left) is None:
-                self.failures.append(f"{name} did not hold within {limit} after the last heal")
-            else:
-                self._say(f"{name} after {loop.time() - healed:.1f} s")
-        await self._load.stop_jobs()
+        if not self._load.acknowledged:
+            self.unknowns.append("no write was acknowledged")
+        for name, condition in self._conditions(under_load=False).items():
+            limit_s = max(RECHECK_TIMEOUT_S, seconds(self._scenario.expect.eventually[name], name))
+            if name in self._held and not await self._view.until_any(condition, limit_s):
+                self.failures.append(f"{name} held after the last heal, but not at the end of the run")
+
+    async def _clean_up(self) -> None:
+        """Stop the load's jobs and wait for their allocations to exit."""
+
+        async def stopped() -> bool:
+            return await self._load.stop_jobs() and await self._view.exited(self._load.accepted)
+
+        if not await until(stopped, CLEANUP_TIMEOUT_S + self._scenario.load.grace):
+            self.unknowns.append(f"some jobs named {self.id}-* did not stop; see `skerry job ls`")
+            self._say(self.unknowns[-1])  # an interrupted run prints no verdict
 
     async def _large_enough(self) -> bool:
         return _too_small(self._scenario.cluster, await self._view.roles()) is None
-
-    async def _all_placed(self) -> bool:
-        waiting = await self._view.waiting_jobs()
-        return waiting is not None and not (waiting - self._waiting_before)
 
 
 def _too_small(wanted: ClusterShape, roles: Roles) -> str | None:
@@ -195,7 +229,12 @@ def judge(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     numbers = metrics(trace, run.id)
     reached = sometimes(trace, run.id)
     failed = [*run.failures, *_broken(checked), *_over_budget(scenario, numbers)]
-    unclear = [*run.unknowns, *_undecided(scenario, checked), *_missed(scenario, reached)]
+    unclear = [
+        *run.unknowns,
+        *_undecided(scenario, checked),
+        *_unmeasured(scenario, numbers),
+        *_missed(scenario, reached),
+    ]
     verdict = "fail" if failed else "unknown" if unclear else "pass"
     return RunResult(
         scenario=scenario.name,
@@ -225,6 +264,14 @@ def _over_budget(scenario: Scenario, numbers: dict[str, int | None]) -> list[str
         f"{name} is {value}, over its budget of {limit}"
         for name, limit in scenario.expect.budget.items()
         if (value := numbers.get(name)) is not None and value > limit
+    ]
+
+
+def _unmeasured(scenario: Scenario, numbers: dict[str, int | None]) -> list[str]:
+    return [
+        f"{name} has a budget, but the run produced nothing to measure"
+        for name in scenario.expect.budget
+        if numbers.get(name) is None
     ]
 
 

@@ -6,7 +6,8 @@ Owns: the questions and how their answers are read.  Must not know: faults, load
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
+from functools import partial
 from typing import Any
 
 from chaos.scenario.backend import Api
@@ -62,19 +63,43 @@ class View:
             return None
         return status if all(row.get("role") in _ANSWERING for row in status.get("replicas", ())) else None
 
-    async def alike(self) -> bool:
-        """Whether all replicas applied the same index and hold the same state."""
-        status = await self.status()
-        rows = (status or {}).get("replicas", [])
-        states = {(row.get("applied_index"), row.get("digest")) for row in rows}
-        return bool(rows) and len(states) == 1 and len(rows) == len(self._api.replicas) and "" not in next(iter(states))
+    async def confirms_leader(self, replica: str) -> bool:
+        """Whether the replica serves a linearizable read, which takes a leader that a majority follows."""
+        return await self.get("/v1/nodes", replica=replica) is not None
 
-    async def waiting_jobs(self) -> set[str] | None:
-        """Jobs with allocations that wait for a place; None while nobody can say."""
+    async def converged(self, replica: str, index: int | None = None) -> bool:
+        """Whether all replicas have caught up, with equal state hashes at equal log indexes.
+
+        Args:
+            replica: the replica to ask.
+            index: the log index that all must have applied. None requires the same index everywhere, which can only
+                be observed reliably when no writes arrive.
+        """
+        rows = (await self.get("/v1/status", replica=replica) or {}).get("replicas", [])
+        if len(rows) < len(self._api.replicas) or not all(row["digest"] for row in rows):
+            return False
+        indexes = {row["applied_index"] for row in rows}
+        states = {(row["applied_index"], row["digest"]) for row in rows}
+        return len(states) == len(indexes) and min(indexes) >= (max(indexes) if index is None else index)
+
+    async def placed(self, replica: str, jobs: Set[str]) -> bool:
+        """Whether there are jobs and none of them has a pending allocation."""
+        found = await self.get("/v1/jobs", replica=replica) if jobs else None
+        return found is not None and not any(job["job"] in jobs and _waits(job) for job in found["jobs"])
+
+    async def exited(self, jobs: Set[str]) -> bool:
+        """Whether every allocation of these jobs has exited."""
         found = await self.get("/v1/jobs")
-        if found is None:
-            return None
-        return {job["job"] for job in found.get("jobs", []) if _waits(job)}
+        return found is not None and not any(job["job"] in jobs and job["state"] == "stopping" for job in found["jobs"])
+
+    async def until_any(self, condition: Callable[[str], Awaitable[bool]], timeout_s: float) -> bool:
+        """Poll all replicas concurrently, so that a slow one cannot use up the time. True once one confirms."""
+        async with asyncio.TaskGroup() as tasks:
+            polls = [tasks.create_task(until(partial(condition, name), timeout_s)) for name in self._api.replicas]
+            done, _ = await asyncio.wait(polls, return_when=asyncio.FIRST_COMPLETED)
+            for poll in polls:
+                poll.cancel()
+        return any(poll.result() for poll in done)
 
 
 _ANSWERING = ("leader", "follower", "candidate", "pre-candidate")

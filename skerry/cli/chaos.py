@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
 
 import click
 import msgspec
@@ -25,12 +25,14 @@ from skerry.cli.common import (
     print_table,
     progress,
     token_of_environment,
+    verbose_option,
 )
 from skerry.cli.daemons import die_with, die_with_option, take_descriptors
 from skerry.dev.detached import facts_of, start_detached, stop_detached
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 
 PROCESS_FAULTS = ("kill", "pause")
+TOKEN_LENGTH_MAX = 4096
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -99,6 +101,7 @@ def list_scenarios(output: str) -> int:
 @remote_options
 @directory_option
 @output_option
+@verbose_option
 def run_scenario(
     scenario: str,
     backend: str,
@@ -110,12 +113,13 @@ def run_scenario(
     chaos_api: str | None,
     directory: Path | None,
     output: str,
+    verbose: bool,
 ) -> int:
     """Run SCENARIO (a name of `chaos ls`, or a TOML file) against the running `skerry dev` cluster.
 
     With --address and --chaos-api against a cluster elsewhere: containers, or other machines.  Where no cluster
     runs, one is started for it and stopped again.  With --backend sim in virtual time, where a seed is one
-    run.  Exit codes: 0 every expectation held; 1 one did not; 6 unknown.
+    run.  Exit codes: 0 every expectation held; 1 one did not; 6 one could not be checked.
     Of many runs the worst counts, and the metrics are told as least, median and greatest.
     """
     from chaos.scenario.library import load_scenario
@@ -138,7 +142,7 @@ def run_scenario(
         print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results))
     else:
         for result in results:
-            _print_result(result)
+            _print_result(result, verbose)
         if runs > 1:
             _print_summary(_summary(results))
     verdicts = {result.verdict for result in results}
@@ -263,11 +267,11 @@ def _run_alone(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
         stop_detached(home)
 
 
-def _print_result(result: Any) -> None:
+def _print_result(result: Any, verbose: bool) -> None:
     print(f"{result.scenario}: {result.verdict}")
     for why in result.reasons:
         print(f"  {why}")
-    print_findings(result.invariants, "  ")
+    print_findings(result.invariants, "  ", verbose=verbose)
     for name, value in result.metrics.items():
         if value is not None:
             print(f"  {name} = {value}")
@@ -315,6 +319,9 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
 @click.option(
     "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token asked of callers.  [env: TOXIPROXY_AUTH_TOKEN]"
 )
+@click.option(
+    "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
+)
 @die_with_option
 def proxy(
     listen: str,
@@ -322,12 +329,18 @@ def proxy(
     trace_directory: Path | None,
     seed: int,
     token: str | None,
+    token_file: TextIO | None,
     parent_pid: int | None,
 ) -> int:
-    """Run the chaos proxy: Toxiproxy's HTTP API, byte counters, a trace of every fault."""
+    """Run the chaos proxy: Toxiproxy's HTTP API, byte counters, a trace of every fault.
+
+    A token is required unless the API listens on a loopback address.
+    """
     from chaos.proxy.server import ProxyConfig, main_proxy
     from cluster.log import configure
 
+    if token_file is not None:
+        token = token_file.read(TOKEN_LENGTH_MAX).strip()
     die_with(parent_pid)
     configure()
     take_descriptors()

@@ -165,15 +165,25 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         print("  ".join(value.ljust(width) for value, width in zip(row, widths, strict=True)).rstrip())
 
 
-def print_findings(findings: Sequence[Any], indent: str = "") -> None:
-    """What was checked, invariant by invariant; together at the end, for which of them there was nothing to compare."""
+def verbose_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """``--verbose``, for commands that report on a trace."""
+    return click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")(command)
+
+
+def print_findings(findings: Sequence[Any], indent: str = "", *, verbose: bool = False) -> None:
+    """Print violated invariants and a count of each outcome; `verbose` adds the other invariants and event IDs."""
+    outcomes = [finding.ok for finding in findings]
+    partial = sum(1 for finding in findings if finding.ok and finding.detail)
+    passed = f"{outcomes.count(True)} passed" + (f" ({partial} with incomplete evidence)" if partial else "")
+    print(f"{indent}invariants: {passed}, {outcomes.count(False)} failed, {outcomes.count(None)} not checked")
     for finding in findings:
-        if finding.ok is not None:
+        if finding.ok is False or (finding.ok and verbose):
             print(f"{indent}{'ok  ' if finding.ok else 'FAIL'} {finding.name}  ({finding.checked} checked)")
-        if finding.ok is False:
-            print(f"{indent}     {finding.detail}")
-            print(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
-    if idle := ", ".join(finding.name for finding in findings if finding.ok is None):
+            if finding.detail:
+                print(f"{indent}     {finding.detail}")
+            if finding.refs and verbose:
+                print(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
+    if verbose and (idle := ", ".join(finding.name for finding in findings if finding.ok is None)):
         print(
             textwrap.fill(
                 f"n/a  {idle}", WIDTH, initial_indent=indent, subsequent_indent=indent + " " * 5, break_on_hyphens=False

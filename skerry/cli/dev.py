@@ -138,7 +138,7 @@ def _announce(facts: dict[str, Any], output: str) -> None:
     print(f"ready: {len(facts['apis'])} replicas, cluster {facts['cluster']} in {facts['dir']}")
     for name, url in facts["apis"].items():
         print(f"  {name}  {url}")
-    print(f"  chaos proxy  {facts['chaos_api']}")
+    print(f"  chaos proxy  {facts['chaos_api']}  (bearer token in {facts['token_file']})")
     if Path(facts["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
         print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(facts['dir'])}")
     print("try: skerry status    skerry run examples/service.toml --wait    skerry chaos run minority-leader")

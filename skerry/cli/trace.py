@@ -7,7 +7,16 @@ from pathlib import Path
 import click
 import msgspec
 
-from skerry.cli.common import REFS_SHOWN, Target, output_option, print_findings, print_json, progress, target_options
+from skerry.cli.common import (
+    REFS_SHOWN,
+    Target,
+    output_option,
+    print_findings,
+    print_json,
+    progress,
+    target_options,
+    verbose_option,
+)
 from skerry.errors import FAILED, OK, UsageError
 
 
@@ -19,10 +28,12 @@ def trace() -> None:
 @trace.command()
 @click.argument("directory", type=click.Path(path_type=Path))
 @output_option
-def check(directory: Path, output: str) -> int:
-    """Judge the trace in DIRECTORY: every invariant by name, with the events that break it.
+@verbose_option
+def check(directory: Path, output: str, verbose: bool) -> int:
+    """Check the trace in DIRECTORY against every invariant.
 
-    Exits 1 when an invariant is violated.  A trace without faults or operations is weak: it proves little.
+    Exits 1 when an invariant is violated or none could be checked. An invariant without evidence is counted as
+    "not checked", never as passed. A trace without faults or operations is reported as weak.
     """
     from chaos.trace.check import check_directory
 
@@ -31,10 +42,11 @@ def check(directory: Path, output: str) -> int:
         print_json(msgspec.to_builtins(result))
         return OK if result.ok else FAILED
     print(f"{result.events} events of {directory}")
-    print_findings(result.invariants)
+    print_findings(result.invariants, verbose=verbose)
     for why in result.weak:
         print(f"weak: {why}")
-    print("every invariant that could be checked holds" if result.ok else "NOT ok")
+    problem = "an invariant is violated" if result.violated else "the trace has no cluster activity to check"
+    print("every invariant that could be checked holds" if result.ok else f"NOT ok: {problem}")
     return OK if result.ok else FAILED
 
 
@@ -65,8 +77,9 @@ def fetch(target: Target, out: Path) -> int:
 @trace.command()
 @click.argument("directory", type=click.Path(path_type=Path))
 @output_option
-def explain(directory: Path, output: str) -> int:
-    """Tell the story of the trace in DIRECTORY; each sentence names the events it rests on."""
+@verbose_option
+def explain(directory: Path, output: str, verbose: bool) -> int:
+    """Tell the story of the trace in DIRECTORY; --verbose adds the event IDs behind each sentence."""
     from chaos.trace.explain import explain_directory
 
     sentences = explain_directory(directory)
@@ -75,7 +88,7 @@ def explain(directory: Path, output: str) -> int:
         return OK
     for sentence in sentences:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
-        print(f"{sentence.text}  [{', '.join(sentence.refs[:REFS_SHOWN])}{more}]")
+        print(f"{sentence.text}  [{', '.join(sentence.refs[:REFS_SHOWN])}{more}]" if verbose else sentence.text)
     if not sentences:
         progress("the trace holds nothing to tell")
     return OK

@@ -68,6 +68,7 @@ class Supervisor:
             arguments = [
                 "chaos", "proxy", "--listen", f"{HOST}:{self._plan.chaos_port}",
                 "--proxies", str(self._directory / "proxy.json"),
+                "--token-file", str(self._directory / "token"),
                 "--trace", str(self._directory / "trace"), *common,
             ]  # fmt: skip
         else:

@@ -23,14 +23,13 @@ class DevCluster(DevControl):
         facts: the content of its ``dev.json``.
     """
 
-    chaos_token: str | None = None
-
     def __init__(self, facts: dict[str, Any]) -> None:
         super().__init__(Path(facts["dir"]))
         self.apis: dict[str, str] = facts["apis"]
         self.chaos_api: str = facts["chaos_api"]
         self.trace = Path(facts["trace"])
         self.token = Path(facts["token_file"]).read_text(encoding="utf-8").strip()
+        self.chaos_token: str | None = self.token
 
     async def collect_trace(self) -> None:
         """Nothing to do: every process writes into `trace` itself."""

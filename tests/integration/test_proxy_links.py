@@ -248,3 +248,11 @@ async def test_the_proxy_passes_a_hundred_connections_at_once(registry: Registry
             await asyncio.sleep(0.01)
     assert relay.counters["upstream"].received == relay.counters["upstream"].forwarded
     server.close()
+
+
+@pytest.mark.parametrize(("listen", "token"), [("0.0.0.0:8474", None), ("127.0.0.1:8474", "")])
+async def test_proxy_refuses_to_start_unprotected(listen: str, token: str | None) -> None:
+    stop = asyncio.Event()
+    stop.set()
+    with pytest.raises(ProxyConfigInvalid, match="token"):
+        await run_proxy(ProxyConfig(listen=listen, token=token), stop=stop)

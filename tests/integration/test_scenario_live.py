@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.errors import ProxyRefused
 from chaos.scenario.live import heal_everything, run_scenario
 from chaos.scenario.model import parse_scenario
 from chaos.toxiproxy_client import ToxiproxyClient
@@ -23,17 +24,19 @@ duration = "7s"
 replicas = 3
 [load]
 rate = "30/s"
-jobs = 3
+jobs = 14
+order = "sequential"
+replicas = 1
 [[at]]
 t = "1s"
 fault = "partition"
-groups = ["minority", "rest"]
+groups = ["minority", "rest+agent:*"]
 id = "p"
 for = "4s"
 [expect]
 always = ["election-safety", "no-acknowledged-placement-lost", "link-cut-silent", "commit-by-quorum"]
-eventually = { leader = "5s", state-hash-equal = "10s", all-placed = "5s" }
-sometimes = ["leader-changed", "write-during-fault", "link-cut"]
+eventually = { leader = "5s", state-hash-equal = "10s", all-placed = "15s" }
+sometimes = ["leader-changed", "write-during-fault", "placed-during-fault", "link-cut"]
 budget = { acked_lost = 0 }
 """
 
@@ -41,7 +44,7 @@ budget = { acked_lost = 0 }
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[DevCluster]:
     dev = Cluster(tmp_path / "cluster")
-    facts = await asyncio.to_thread(dev.start, "--replicas", "3", "--agents", "0")
+    facts = await asyncio.to_thread(dev.start, "--replicas", "3", "--agents", "1")
     try:
         yield DevCluster(facts)
     finally:
@@ -64,7 +67,7 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert re.search(r"While it was cut off, n\d was asked for \d+ writes? and acknowledged none of them", story)
 
     running = asyncio.create_task(run_scenario(parse_scenario(SHORT, "short.toml"), cluster))
-    client = ToxiproxyClient(cluster.chaos_api)
+    client = ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token)
     async with asyncio.timeout(30):
         while not await client.toxics():  # noqa: ASYNC110
             await asyncio.sleep(0.05)
@@ -72,6 +75,10 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     with pytest.raises(asyncio.CancelledError):
         await running
     assert await client.toxics() == []
+    listed = await asyncio.to_thread(Cluster(cluster.trace.parent).json, "job", "ls")
+    assert {job["state"] for job in listed["jobs"]} == {"stopped"}
+    with pytest.raises(ProxyRefused, match="401"):
+        await ToxiproxyClient(cluster.chaos_api).set_enabled("n1~n2", False)
 
     larger = SHORT.replace("replicas = 3", "replicas = 5\nagents = 1")
     result = await run_scenario(parse_scenario(larger, "larger.toml"), cluster)

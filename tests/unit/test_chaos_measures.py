@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from pathlib import Path
 
 from chaos.scenario.measures import double_run_ms, metrics, sometimes
@@ -24,16 +23,15 @@ def run_of(name: str = "c1") -> TraceMaker:
 
 def test_the_metrics_of_a_run(tmp_path: Path) -> None:
     made = run_of()
-    times = [line["hlc"] >> 16 for line in made.lines("op") if line["ph"] == "ok"]
-    gap = max(b - a for a, b in itertools.pairwise(times))
     fault = next(line for line in made.lines("fault") if line["n"] == "client")
     elected = next(line for line in made.lines("role", "n2") if line["role"] == "leader")
     assert metrics(made.trace(tmp_path), "c1") == {
-        "unavailable_ms": gap,
+        "unavailable_ms": None,
         "elect_ms": (elected["hlc"] >> 16) - (fault["hlc"] >> 16),
         "acked": 4,
         "acked_lost": 0,
-        "double_run_ms": 0,
+        "placed_during_fault": 0,
+        "double_run_ms": None,
         "replaced": 0,
         "replaced_ms": None,
         "overlap_ms": None,
@@ -50,22 +48,13 @@ def test_a_lost_write_is_counted(tmp_path: Path) -> None:
     assert metrics(made.trace(tmp_path), "c1")["acked_lost"] == 1
 
 
-def test_the_time_until_the_load_is_cleared_away_is_not_counted_as_unavailable(tmp_path: Path) -> None:
-    made = run_of()
-    before = metrics(made.trace(tmp_path), "c1")
-    made.ms += 60_000
-    value = {"index": 1, "version": 1}
-    made.emit("n1", "op", id="c1.stop.0", ph="ok", client="n1", op="stop", key="default/web", value=value)
-    assert metrics(made.trace(tmp_path), "c1")["unavailable_ms"] == before["unavailable_ms"]
-
-
 def test_another_runs_writes_do_not_count(tmp_path: Path) -> None:
     numbers = metrics(run_of().trace(tmp_path), "c2")
     assert (numbers["acked"], numbers["unavailable_ms"], numbers["elect_ms"], numbers["elections"]) == (
         0,
         None,
         None,
-        0,
+        None,
     )
 
 
@@ -73,7 +62,7 @@ def test_two_attempts_that_run_at_once_are_counted_in_milliseconds(tmp_path: Pat
     made = TraceMaker()
     made.start("a1", "00000001")
     made.start("a2", "00000002")
-    run = {"allocation": "default/x.0", "pid": 1, "cgroup": "/"}
+    run = {"allocation": "default/r-0.0", "pid": 1, "cgroup": "/"}
     start = made.emit("a1", "run", do="start", attempt=1, epoch=1, **run)
     made.ms += 100
     second = made.emit("a2", "run", do="start", attempt=2, epoch=2, **run)
@@ -81,7 +70,7 @@ def test_two_attempts_that_run_at_once_are_counted_in_milliseconds(tmp_path: Pat
     end = made.emit("a1", "run", do="exit", attempt=1, epoch=1, exit={"reason": "exited"}, **run)
     made.emit("a2", "run", do="exit", attempt=2, epoch=2, exit={"reason": "exited"}, **run)
     assert start["hlc"] < second["hlc"]
-    assert double_run_ms(made.trace(tmp_path)) == (end["hlc"] - second["hlc"]) >> 16
+    assert double_run_ms(made.trace(tmp_path), "r") == (end["hlc"] - second["hlc"]) >> 16
 
 
 def test_the_situations_that_a_run_reached(tmp_path: Path) -> None:
@@ -89,6 +78,7 @@ def test_the_situations_that_a_run_reached(tmp_path: Path) -> None:
     assert reached == {
         "leader-changed": True,
         "write-during-fault": True,
+        "placed-during-fault": False,
         "unknown-outcome": True,
         "link-cut": True,
         "process-restarted": True,

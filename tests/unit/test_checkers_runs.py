@@ -30,13 +30,13 @@ class Run:
         return self
 
     def start(self, ms: int, node: str, epoch: int, **more: Any) -> Run:
-        return self.at(ms, node, "run", do="start", allocation="default/x.0", epoch=epoch, attempt=1, **more)
+        return self.at(ms, node, "run", do="start", allocation="default/r-0.0", epoch=epoch, attempt=1, **more)
 
     def end(self, ms: int, node: str, epoch: int) -> Run:
-        return self.at(ms, node, "run", do="exit", allocation="default/x.0", epoch=epoch, exit=EXIT)
+        return self.at(ms, node, "run", do="exit", allocation="default/r-0.0", epoch=epoch, exit=EXIT)
 
     def stop(self, ms: int, node: str, epoch: int, do: str = "stop") -> Run:
-        return self.at(ms, node, "run", do=do, allocation="default/x.0", epoch=epoch)
+        return self.at(ms, node, "run", do=do, allocation="default/r-0.0", epoch=epoch)
 
     @property
     def trace(self) -> Trace:
@@ -83,7 +83,7 @@ def test_what_keeps_running_without_a_lease_is_replaced_only_when_an_operator_ha
 def test_what_an_operator_frees_by_removing_a_node_is_not_held_against_the_cluster():
     def freed(do: str) -> bool | None:
         run = Run().start(10, "a1", 5).at(50, "n1", "node", do=do, node="a1", index=7)
-        run.at(50, "n1", "place", do="release", allocation="default/x.0", epoch=5, index=7)
+        run.at(50, "n1", "place", do="release", allocation="default/r-0.0", epoch=5, index=7)
         return freed_by_exit(run.end(90, "a1", 5).trace).ok
 
     assert [freed(do) for do in ("register", "removed")] == [False, None]
@@ -97,7 +97,7 @@ def test_an_end_that_a_kill_took_with_it_is_unknown():
 
 
 def test_an_adopted_attempt_goes_on_where_it_was():
-    trace = Run().start(10, "a1", 5).at(50, "a1", "run", do="adopt", allocation="default/x.0", epoch=5).trace
+    trace = Run().start(10, "a1", 5).at(50, "a1", "run", do="adopt", allocation="default/r-0.0", epoch=5).trace
     assert [len(found) for found in attempts(trace).values()] == [1]
 
 
@@ -108,13 +108,13 @@ def _stopped(run: Run) -> bool | None:
 @pytest.mark.parametrize(
     ("kind", "fields"),
     [
-        ("job", {"do": "stop", "index": 9, "job": "default/x", "outcome": "stopped"}),
-        ("job", {"do": "submit", "index": 9, "job": "default/x", "outcome": "replaced"}),
-        ("roll", {"index": 9, "job": "default/x", "version": 1, "phase": "run", "due_ms": 40}),
-        ("roll", {"index": 9, "job": "default/x", "version": 1, "phase": "rolling", "replaced": [0, 2]}),
+        ("job", {"do": "stop", "index": 9, "job": "default/r-0", "outcome": "stopped"}),
+        ("job", {"do": "submit", "index": 9, "job": "default/r-0", "outcome": "replaced"}),
+        ("roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "run", "due_ms": 40}),
+        ("roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "rolling", "replaced": [0, 2]}),
         ("node", {"do": "lost", "index": 9, "node": "a1", "state": "lost"}),
-        ("node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/x.0"]}),
-        ("place", {"do": "bind", "index": 9, "allocation": "default/x.0", "epoch": 9, "node": "a2"}),
+        ("node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/r-0.0"]}),
+        ("place", {"do": "bind", "index": 9, "allocation": "default/r-0.0", "epoch": 9, "node": "a2"}),
     ],
 )
 def test_a_committed_order_accounts_for_a_stop(kind, fields):
@@ -124,15 +124,15 @@ def test_a_committed_order_accounts_for_a_stop(kind, fields):
 @pytest.mark.parametrize(
     ("ms", "kind", "fields"),
     [
-        (50, "job", {"do": "stop", "index": 4, "job": "default/x", "outcome": "stopped"}),
+        (50, "job", {"do": "stop", "index": 4, "job": "default/r-0", "outcome": "stopped"}),
         (50, "job", {"do": "stop", "index": 9, "job": "default/y", "outcome": "stopped"}),
-        (50, "job", {"do": "submit", "index": 9, "job": "default/x", "outcome": "unchanged"}),
-        (50, "roll", {"index": 9, "job": "default/x", "version": 1, "phase": "run-left-out", "due_ms": 40}),
-        (50, "roll", {"index": 9, "job": "default/x", "version": 1, "phase": "rolling", "replaced": [1]}),
+        (50, "job", {"do": "submit", "index": 9, "job": "default/r-0", "outcome": "unchanged"}),
+        (50, "roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "run-left-out", "due_ms": 40}),
+        (50, "roll", {"index": 9, "job": "default/r-0", "version": 1, "phase": "rolling", "replaced": [1]}),
         (50, "node", {"do": "lost", "index": 9, "node": "a2", "state": "lost"}),
         (50, "node", {"do": "marks", "index": 9, "node": "a1", "taints": ["keep=1:NoExecute"]}),
         (50, "node", {"do": "marks", "index": 9, "node": "a1", "evicted": ["default/y.0"]}),
-        (150, "job", {"do": "stop", "index": 9, "job": "default/x", "outcome": "stopped"}),
+        (150, "job", {"do": "stop", "index": 9, "job": "default/r-0", "outcome": "stopped"}),
     ],
     ids=[
         "older",
@@ -227,14 +227,14 @@ def test_the_story_tells_the_fence_the_loss_and_the_takeover():
         "The lease of a1 ran out before it was renewed: it ended 1 workload by itself, so that none runs twice.",
         "Node a1 was declared lost at index 8 by n1, which had not heard it for 1500 ms.",
         "Node a1 was removed at index 9, as one that never comes back.",
-        "1 allocation of default/x went on from a1 to a2, at least 590 ms after the old process had ended.",
+        "1 allocation of default/r-0 went on from a1 to a2, at least 590 ms after the old process had ended.",
     ]
 
 
 @pytest.mark.parametrize(("lost", "fine"), [("a1", True), ("a2", False), ("", False)])
 def test_an_attempt_is_bound_again_only_in_front_of_one_on_a_lost_node(lost, fine):
     run = Run()
-    place = {"allocation": "default/x.0", "job": "default/x", "requests": {}, "ports": [], "by": "n1"}
+    place = {"allocation": "default/r-0.0", "job": "default/r-0", "requests": {}, "ports": [], "by": "n1"}
     run.at(1, "n1", "place", do="bind", index=5, attempt=1, epoch=5, node="a1", **place)
     if lost:
         run.at(2, "n1", "node", do="lost", index=6, node=lost, state="lost")
@@ -245,7 +245,7 @@ def test_an_attempt_is_bound_again_only_in_front_of_one_on_a_lost_node(lost, fin
 
 def test_the_release_of_an_attempt_on_a_lost_node_does_not_free_its_successor():
     run = Run()
-    place = {"allocation": "default/x.0", "job": "default/x", "requests": {}, "ports": [], "by": "n1"}
+    place = {"allocation": "default/r-0.0", "job": "default/r-0", "requests": {}, "ports": [], "by": "n1"}
     run.at(1, "n1", "place", do="bind", index=5, attempt=1, epoch=5, node="a1", **place)
     run.at(2, "n1", "node", do="lost", index=6, node="a1", state="lost")
     run.at(3, "n1", "place", do="bind", index=7, attempt=2, epoch=7, node="a2", **place)
@@ -328,7 +328,7 @@ def test_shares_of_a_gpu_that_are_more_than_one_are_noticed(second: int, fits: b
     run = Run().at(0, "n1", "node", do="register", index=1, node="a1", capacity={"cpu_millicores": 4000})
     for index, share in ((2, 500), (3, second)):
         run.at(
-            index, "n1", "place", do="bind", index=index, allocation=f"default/x.{index}", attempt=1, node="a1",
+            index, "n1", "place", do="bind", index=index, allocation=f"default/r-0.{index}", attempt=1, node="a1",
             gpus={"devices": [0], "thousandths": share},
         )  # fmt: skip
     assert capacity(run.trace).ok is fits

@@ -363,7 +363,7 @@ def test_an_unanswered_request_that_happened_is_no_loss(tmp_path: Path) -> None:
     assert broken(made, tmp_path) == {}
 
 
-@pytest.mark.parametrize(("left", "ok"), [("client", None), ("[cn]*[t3]", True)])
+@pytest.mark.parametrize(("left", "ok"), [("client", None), ("[cn]*[t3]", None)])
 def test_without_the_replicas_files_an_acknowledged_write_is_not_called_lost(left, ok, tmp_path: Path) -> None:
     made = good_run()
     for line in made.lines("meta"):
@@ -546,12 +546,12 @@ def test_a_file_that_was_cut_is_no_longer_whole_and_its_missing_end_breaks_nothi
     ]
     opened = [Event(0, node, "1", 0, 0.0, "meta", {"whole": True}) for node in ("n1", "n2", "n3")]
     events = [Event(at << 16, node, "1", number, at / 1e3, *rest) for at, (node, number, *rest) in enumerate(told, 1)]
-    for cut, holds in ([], False), ([("n1", "1")], True):
+    for cut, holds in ([], False), ([("n1", "1")], None):
         (found,) = check_trace(Trace([*opened, *events], cut), ["commit-by-quorum"]).invariants
         assert found.ok is holds, found.detail
 
 
-@pytest.mark.parametrize(("founders", "holds"), [(["n1", "n2"], False), (["n1", "n2", "n3"], True)])
+@pytest.mark.parametrize(("founders", "holds"), [(["n1", "n2"], False), (["n1", "n2", "n3"], None)])
 def test_a_write_may_be_committed_first_by_a_replica_whose_file_is_not_there(founders: list[str], holds: bool) -> None:
     acknowledged = {"op": "submit", "ph": "ok", "id": "r1", "key": "default/j", "value": {"index": 1}}
     events = [

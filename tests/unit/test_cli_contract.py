@@ -254,8 +254,13 @@ def test_an_address_that_is_none_is_said_to_be_none(address, capsys):
 def test_invariants_without_anything_to_compare_take_one_paragraph(capsys):
     kept = Finding("capacity", ok=True, checked=3)
     broken = Finding("fencing", ok=False, checked=2, detail="a1 ran on", refs=("a1/b/7",))
-    print_findings([Finding("quota", ok=None, checked=0), kept, Finding("no-orphan", ok=None, checked=0), broken], "  ")
+    findings = [Finding("quota", ok=None, checked=0), kept, Finding("no-orphan", ok=None, checked=0), broken]
+    counts = "  invariants: 1 passed, 1 failed, 2 not checked"
+    print_findings(findings, "  ")
+    assert capsys.readouterr().out.splitlines() == [counts, "  FAIL fencing  (2 checked)", "       a1 ran on"]
+    print_findings(findings, "  ", verbose=True)
     assert capsys.readouterr().out.splitlines() == [
+        counts,
         "  ok   capacity  (3 checked)",
         "  FAIL fencing  (2 checked)",
         "       a1 ran on",

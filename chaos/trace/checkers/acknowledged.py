@@ -64,9 +64,10 @@ def no_acknowledged_placement_lost(trace: Trace) -> Finding:
     applied = _Applied(trace)
     commits = _Commits(trace)
     for answer in acknowledged_writes(trace):
-        verdict.checked += 1
+        undecided = verdict.undecided
         _check_commit(verdict, trace, commits, answer)
         _check_applied(verdict, trace, applied, answer)
+        verdict.checked += verdict.undecided == undecided
     return verdict.finding("no acknowledged submit or stop in the trace")
 
 

@@ -44,7 +44,7 @@ class Verdict:
         self.violations = 0
         self._refs: list[str] = []
         self._detail = ""
-        self._unknown = 0
+        self.undecided = 0
         self._unknown_detail = ""
 
     def violated(self, detail: str, *events: Event) -> None:
@@ -58,8 +58,13 @@ class Verdict:
 
     def unknown(self, detail: str) -> None:
         """Something that the evidence left cannot decide."""
-        self._unknown += 1
+        self.undecided += 1
         self._unknown_detail = self._unknown_detail or detail
+
+    def retract(self, detail: str, comparisons: int = 1) -> None:
+        """Like `unknown`, for comparisons that were already counted as checked."""
+        self.checked = max(0, self.checked - comparisons)
+        self.unknown(detail)
 
     def finding(self, nothing: str) -> Finding:
         """The outcome; `nothing` says what was missing when nothing could be checked."""
@@ -68,7 +73,7 @@ class Verdict:
             return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more)
         if self.checked == 0:
             return Finding(self.name, None, 0, (), self._unknown_detail or nothing)
-        detail = f"undecided: {self._unknown} ({self._unknown_detail})" if self._unknown else ""
+        detail = f"undecided: {self.undecided} ({self._unknown_detail})" if self.undecided else ""
         return Finding(self.name, True, self.checked, (), detail)
 
 

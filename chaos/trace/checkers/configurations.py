@@ -146,7 +146,7 @@ class VotersCaughtUp(Rule):
         for invited, roster, voter, held in self._short:
             text = f"{voter} learns since {invited.index}, and votes with a log up to {held}"
             if any(facts.gap for facts in trace.lives_of(voter)):
-                self.verdict.unknown(f"{text}; its trace has gaps")
+                self.verdict.retract(f"{text}; its trace has gaps")
             else:
                 self.verdict.violated(text, invited.told, roster.told)
 

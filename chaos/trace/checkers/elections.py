@@ -276,6 +276,6 @@ class ElectedByQuorum(Rule):
             blind = [v for v in electorate if v not in votes and trace.may_be_missing(v, leader.hlc)]
             text = f"{leader.n} leads term {term} with the durable votes of {', '.join(sorted(given)) or 'nobody'}"
             if 2 * len(given | set(late) | set(blind)) > len(electorate):
-                self.verdict.unknown(f"{text}; the traces of {', '.join(late + blind)} may miss theirs")
+                self.verdict.retract(f"{text}; the traces of {', '.join(late + blind)} may miss theirs")
             else:
                 self.verdict.violated(f"{text}, of {len(electorate)} voters", leader, *votes.values())

@@ -46,7 +46,7 @@ class LeaseKept(Rule):
         """After a pause a sandboxer may notice the end of its lease before it reads that it was renewed."""
         for given, expired in self._early:
             if beyond_promise(trace, [expired.n], given.t, expired.t) is not None:
-                self.verdict.unknown(f"{expired.n} stood still, or its clock ran out of bounds")
+                self.verdict.retract(f"{expired.n} stood still, or its clock ran out of bounds")
             else:
                 self.verdict.violated(f"{expired.n} let a lease run out that had been renewed before", given, expired)
 

@@ -61,6 +61,6 @@ class GraceGiven(Rule):
         for told, ended, grace_s in self._early:
             text = f"{ended.text('allocation')} was killed {ended.t - told.t:.1f} s after it had been told to stop"
             if beyond_promise(trace, [ended.n], told.t, ended.t) is not None:
-                self.verdict.unknown(f"{text}, by a clock out of bounds")
+                self.verdict.retract(f"{text}, by a clock out of bounds")
             else:
                 self.verdict.violated(f"{text}, and has {grace_s} s", told, ended)

@@ -175,7 +175,7 @@ class PreVoteQuorum(Rule):
         """Without the candidate's whole trace the answers may have come and be missing."""
         for candidate, text in self._short:
             if trace.lives[candidate.n, candidate.inc].gap:
-                self.verdict.unknown(f"{text}; its trace has gaps")
+                self.verdict.retract(f"{text}; its trace has gaps")
             else:
                 self.verdict.violated(f"{text}, of {len(trace.voters)} replicas", candidate)
 
@@ -221,7 +221,7 @@ class SuccessorComplete(Rule):
         """Of a life whose trace has gaps nobody knows what it held."""
         for event, successor, text in self._short:
             if trace.lives[successor.n, successor.inc].gap:
-                self.verdict.unknown(f"{text}; its trace has gaps")
+                self.verdict.retract(f"{text}; its trace has gaps")
             else:
                 self.verdict.violated(text, successor, event)
 
@@ -327,7 +327,7 @@ class StickyVoters(Rule):
         for heard, event in self._helped:
             slow = self._slow.get((event.n, event.inc), ())
             if any(start_s <= heard.t <= end_s for start_s, end_s in slow):
-                self.verdict.unknown(f"{event.n} answered {event.text('to')} when a slow write was over")
+                self.verdict.retract(f"{event.n} answered {event.text('to')} when a slow write was over")
                 continue
             self.verdict.violated(
                 f"{event.n} would vote for {event.text('to')} in term {event.number('term')}, "

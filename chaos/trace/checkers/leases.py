@@ -131,7 +131,7 @@ class LeaseFromSend(Rule):
             told = [event] if confirm is None else [confirm, event]
             beyond = beyond_promise(trace, {each.n for each in told}, told[0].t - 1.0, event.t)
             if confirm is not None and beyond is not None:
-                self.verdict.unknown(f"{event.n} {text}, under {beyond.kind}")
+                self.verdict.retract(f"{event.n} {text}, under {beyond.kind}")
             else:
                 self.verdict.violated(f"{event.n} {text}", *told)
         for before, event in self._jumped:
@@ -229,7 +229,7 @@ def _check_loss(verdict: Verdict, trace: Trace, reign: _Reign, lost: Event) -> N
     text += "its election" if heard is None else "it had received its renewal"
     beyond = beyond_promise(trace, [lost.n], since - 1.0, lost.t)
     if beyond is not None:
-        verdict.unknown(f"{text}, under {beyond.kind}")
+        verdict.retract(f"{text}, under {beyond.kind}")
     else:
         verdict.violated(f"{text}, and owes it {owed_s:.3f} s", witness, lost)
 

@@ -47,7 +47,7 @@ def locks_linearizable(trace: Trace) -> Finding:
             text = f"no order of the calls on {outcome.key} gives {stuck}"
             times = [event.t for event in shown] or [0.0]
             if drifted(trace, min(times), max(times)):
-                verdict.unknown(text)
+                verdict.retract(text, outcome.operations)
             else:
                 verdict.violated(text, *shown)
     return verdict.finding("no call about a lock was answered")

@@ -70,7 +70,7 @@ class LockExclusive(Rule):
         """Two held a lock: unless the leader's clock ended the lease of the first too early."""
         for text, before, after in self._overlaps:
             if drifted(trace, before.t, after.t):
-                self.verdict.unknown(text)
+                self.verdict.retract(text)
             else:
                 self.verdict.violated(text, before, after)
 

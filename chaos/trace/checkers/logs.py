@@ -144,7 +144,7 @@ class CommitContiguous(Rule):
         for kind, event, before in self._holes:
             expected = before.number("index") + 1 if before is not None else 1
             if trace.lives[event.n, event.inc].dropped:
-                self.verdict.unknown(f"{event.n} dropped events of its trace")
+                self.verdict.retract(f"{event.n} dropped events of its trace")
                 continue
             witnesses = (event,) if before is None else (before, event)
             first = event.number("first")

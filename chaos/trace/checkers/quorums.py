@@ -114,7 +114,7 @@ class CommitByQuorum(Rule):
             shown = ", ".join(sorted(sure & {*voters})) or "nobody"
             text = f"index {commit.number('index')} was committed by {commit.n} while durable on {shown}"
             if _enough(roster, voters, {*sure, *soon, *blind}):
-                self.verdict.unknown(f"{text}; the trace of {', '.join(blind)} may miss its end")
+                self.verdict.retract(f"{text}; the trace of {', '.join(blind)} may miss its end")
             else:
                 latest = [d.latest for v, d in self._durable.items() if v in sure and d.latest is not None]
                 told = [roster.told] if roster is not None else []

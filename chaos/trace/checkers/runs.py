@@ -45,7 +45,7 @@ def at_most_one_process(trace: Trace) -> Finding:
                 f"(epoch {newer.epoch}) at once, for {both} ms",
                 *shown,
             )
-    if verdict.checked == 0:
+    if verdict.checked == 0 and not verdict.undecided:
         verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
     return verdict.finding("nothing ran")
 

@@ -52,6 +52,6 @@ class EndedInTime(Rule):
         for began, ended, late_s in self._late:
             allocation = ended.text("allocation")
             if beyond_promise(trace, [ended.n], began.t, ended.t) is not None:
-                self.verdict.unknown(f"{ended.n} stood still, or its clock ran out of bounds")
+                self.verdict.retract(f"{ended.n} stood still, or its clock ran out of bounds")
             else:
                 self.verdict.violated(f"{allocation} was ended {late_s:.1f} s later than it should", began, ended)
