@@ -20,7 +20,7 @@ RUN if ls /wheels/*.whl >/dev/null 2>&1; then export PIP_NO_INDEX=1 PIP_FIND_LIN
 FROM dependencies AS skerry
 COPY . ./
 RUN /opt/build/bin/hatchling build --target wheel && \
-    /opt/skerry/bin/pip install --quiet --no-index --no-deps --root /app dist/*.whl && \
+    /opt/skerry/bin/pip install --quiet --no-index --no-deps --no-warn-script-location --root /app dist/*.whl && \
     install -D docker/entrypoint /app/usr/local/bin/entrypoint && \
     install -D docker/health.py /app/usr/local/bin/health && \
     install -D -m 644 -t /app/etc/skerry docker/proxies.json docker/ready.txt && \

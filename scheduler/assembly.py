@@ -509,13 +509,11 @@ class Replica:
             self.driver.standing.value,
             status.election_timeout_ms,
             self._host.program,
+            slow_disks_told(self.driver.core.slow_disks),
         )
 
     def _disk_alert(self) -> str:
-        """Report this replica's disk if it is full, else the slow disks that the leader sees."""
-        if self.driver.status().disk_full:
-            return f"the disk of replica {self.node} is full"
-        return slow_disks_told(self.driver.core.slow_disks)
+        return f"the disk of replica {self.node} is full" if self.driver.status().disk_full else ""
 
     def _leader(self) -> str | None:
         return self.driver.leader

@@ -61,6 +61,8 @@ class Row(Struct, frozen=True, array_like=True):
     """How long it bears a silent leader now."""
     program: str = ""
     """Which one it runs; "" from one that does not say."""
+    warning: str = ""
+    """Advice that does not make the cluster degraded, such as a slow disk."""
 
 
 class Verdict(Struct, frozen=True):

@@ -57,6 +57,7 @@ class Status:
             "term": found.term,
             "answered_by": self._services.node,
             "alerts": alerts,
+            "warnings": [line for row in rows for line in row.warning.splitlines()],
             "replicas": [_row(row) for row in rows],
             "nodes": nodes,
         }

@@ -25,6 +25,8 @@ def status(target: Target) -> int:
         print(answer["summary"])
         for alert in answer["alerts"]:
             print(f"alert: {shown(alert)}")
+        for warning in answer.get("warnings", ()):
+            print(f"warning: {shown(warning)}")
         print()
         columns = (
             "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",

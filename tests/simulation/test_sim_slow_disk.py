@@ -20,7 +20,7 @@ def test_a_slow_disk_is_named_and_its_replica_leads_no_more() -> None:
         assert len(trio.led) == 2
         leader = trio.led[-1][1]
         assert leader != slow
-        assert f"the disk of {slow} is slow" in trio.live[leader].roster.own().alert
+        assert f"the disk of {slow} is slow" in trio.live[leader].roster.own().warning
         writes = len(trio.acknowledged)
         trio.world.run_for(1)
         assert len(trio.acknowledged) > writes + 20
