@@ -6,6 +6,7 @@ STAMP := $(VENV)/.installed
 SEEDS := 10000
 SIM_SEEDS := 20000
 FUZZ_S := 600
+JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
 
@@ -42,13 +43,14 @@ bench: $(STAMP)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" skerry bench raft --docs docs/benchmarks.md -o json
 
 # Hours: whole clusters from SIM_SEEDS seeds, the schedules of consensus from SEEDS, its small scopes whole, and
-# FUZZ_S seconds of spoiled input for every decoder.
+# FUZZ_S seconds of spoiled input for every decoder. JOB_EXAMPLES jobs are generated from the job schema.
 # Interrupted, it goes on with the seeds that are missing; report.txt in the commit's folder says what all of them found.
 soak: $(STAMP) system-packages
 	@mkdir -p out/soak
 	$(BIN)/python -m chaos.sim.swarm.soak out/soak/$(COMMIT) $(SIM_SEEDS)
 	@$(BIN)/python -m chaos.exhaustive > out/soak/exhaustive.json
 	@SKERRY_SEEDS=$(SEEDS) $(BIN)/python -m pytest tests/simulation -o timeout=0 $(PYTEST_FLAGS)
+	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/test_job_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 
 # BASE_IMAGE=NAME chooses what it starts from; see docs/compose.md.

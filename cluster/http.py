@@ -80,6 +80,7 @@ class Route(Struct, frozen=True, kw_only=True):
         handler: see the module.
         summary: one line for people.
         body: msgspec type of the JSON body; None = no body is read.
+        schemas: returns extra OpenAPI components that `body` refers to.
         query: struct of query parameters, each scalar and with a default or required; None = none are allowed.
         returns: msgspec type of the answer; None with `media` other than JSON.
         errors: classes whose codes the description lists.
@@ -95,6 +96,7 @@ class Route(Struct, frozen=True, kw_only=True):
     handler: Handler
     summary: str
     body: Any = None
+    schemas: Callable[[], dict[str, Any]] | None = None
     query: type[Struct] | None = None
     returns: Any = None
     errors: tuple[type[SkerryError], ...] = ()

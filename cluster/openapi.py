@@ -43,6 +43,7 @@ def describe(routes: Sequence[Route], *, title: str, version: str, statuses: Map
     of |= {query: components[name]["properties"] for query, name in queries.items()}
     paths: dict[str, Any] = {}
     for route in routes:
+        components |= route.schemas() if route.schemas else {}
         paths.setdefault(_template(route.path), {})[route.method.lower()] = _operation(route, of, statuses)
     return {
         "openapi": "3.1.0",

@@ -275,10 +275,10 @@ class Replica:
                 self.lease_keeper.reign,
                 self.client_keeper.reign,
                 self.collector.run,
-                self.roller.run,
-                self.timekeeper.run,
-                self.evictor.run,
-                lambda: self.reserver.run(self.placing.absent),
+                lambda: self.roller.supervise(self.roller.run),
+                lambda: self.timekeeper.supervise(self.timekeeper.run),
+                lambda: self.evictor.supervise(self.evictor.run),
+                lambda: self.reserver.supervise(lambda: self.reserver.run(self.placing.absent)),
             ),
         )
 
@@ -341,6 +341,7 @@ class Replica:
             wall_ms=self._wall_ms,
             usable=self.guard.check,
             clients=self.clients,
+            quarantine=self.placing.quarantine,
             generation=self._generation,
         )
         self.events = Events(self.services)

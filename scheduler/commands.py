@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raft.messages import UNREADABLE
-from scheduler.errors import CommandTooNew
+from scheduler.errors import REASON_MAX, CommandTooNew
 from scheduler.model import (
     AT_ONCE,
     DEFAULT_POOL,
@@ -98,6 +98,15 @@ class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
     namespace: str
     name: str
     request_id: str
+    time_ms: TimeMs
+
+
+class QuarantineJob(Struct, frozen=True, gc=False, array_like=True, tag=70):
+    """Suspend scheduling of a job after an internal error. Ignored unless the job is still at `version`."""
+
+    job: Identity
+    version: Serial
+    reason: Annotated[str, Meta(min_length=1, max_length=REASON_MAX)]
     time_ms: TimeMs
 
 
@@ -399,6 +408,7 @@ Command = (
     RegisterNode
     | SubmitJob
     | StopJob
+    | QuarantineJob
     | Plan
     | ReportStatus
     | StopUnknown

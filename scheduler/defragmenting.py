@@ -47,9 +47,10 @@ def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Mo
     look = _Look(state, now_ms, absent)
     for job, ordinal in some:
         yield None
-        for slot in _page(look.sources(job), NODES_MAX, turn)[0]:
-            yield None
-            yield from look.moves_off(slot, job, ordinal)
+        with books.jobs.guard(job, "planning a migration"):
+            for slot in _page(look.sources(job), NODES_MAX, turn)[0]:
+                yield None
+                yield from look.moves_off(slot, job, ordinal)
 
 
 def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
@@ -93,7 +94,8 @@ class _Look:
         movable = [each for each in there if moving.may_move(books, each[0], job)]
         for mover, number, epoch in sorted(movable, key=lambda each: (_harm(each[0]), each[1])):
             if (kind := _kind(self._state, mover)) not in self._targets:
-                self._targets[kind] = self._best_two(mover)
+                with books.jobs.guard(mover, "planning a migration"):
+                    self._targets[kind] = self._best_two(mover)
                 yield None
             if elsewhere := [target for target in self._targets[kind] if target != slot]:
                 helped = self._placement(job, ordinal, slot, ((mover.allocation(number), epoch),))

@@ -10,6 +10,9 @@ from typing import Any
 
 from raft.errors import SkerryError
 
+REASON_MAX = 300
+"""Characters in the reason for a quarantine."""
+
 
 class JobFileError(SkerryError):
     """A job file cannot be used.
@@ -19,6 +22,20 @@ class JobFileError(SkerryError):
     """
 
     code = "bad-job"
+
+
+class JobError(Exception):
+    """An unexpected exception while processing one job. The caller quarantines the job.
+
+    This is a bug in Skerry, not a `SkerryError`: handlers of expected failures must not swallow it.
+    """
+
+    def __init__(self, job: str, version: int, activity: str, cause: Exception) -> None:
+        text = " ".join(f"internal error while {activity}: {type(cause).__name__}: {cause}".split())
+        self.job = job
+        self.version = version
+        self.reason = "".join(filter(str.isprintable, text[:REASON_MAX]))
+        super().__init__(f"{job}: {self.reason}")
 
 
 class CommandTooNew(SkerryError):

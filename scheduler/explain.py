@@ -64,10 +64,45 @@ def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> 
     nearest{node, change} or None, quota{namespace, lacks, reason, change} where one keeps it waiting,
     profile (by which nodes are chosen), scores[node, score, of, parts] of fitting nodes, best first,
     replaced[allocation, from, to, why] (`scheduler.replacements`).
+
+    Raises:
+        JobError: an internal error; the caller quarantines the job.
     """
     record = state.books.jobs.get(job)
     if record is None:
         return None
+    if record.quarantine:
+        return reason_only(state, record, quarantine_reason(record))
+    with state.books.jobs.guard(record, "explaining"):
+        return _explain(state, record, now_ms, absent)
+
+
+def quarantine_reason(job: JobRecord) -> str:
+    """Say why a job is quarantined and how to release it."""
+    return f"job {job.id} is quarantined: {job.quarantine}; resubmit it to retry, or run `skerry stop {job.id}`"
+
+
+def reason_only(state: State, record: JobRecord, why: str) -> dict[str, Any]:
+    """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
+    tally = job_counts(state.books, record)
+    return {
+        "job": record.id,
+        "state": state_of(state.books, record, tally),
+        "allocation": None,
+        "priority": record.spec.priority,
+        "placed": False,
+        "reason": why,
+        "counts": tally,
+        "nodes": [],
+        "nearest": None,
+        "quota": None,
+        "profile": profiles.name_of(state.books.profiles.chosen, record.spec.profile, record.namespace),
+        "scores": [],
+        "replaced": [],
+    }
+
+
+def _explain(state: State, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
     ordinal = _subject(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
     request = request_for(record, state.books.nodes.room.resources, ordinal or 0)
@@ -76,7 +111,7 @@ def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> 
         world = replace(world, used=state.books.reservations.used_for(record, world.used))
         return _explained(state, record, ordinal, world, request, now_ms)
     world, request = _without(state, state.world(absent), request, row)
-    with state.books.jobs.crowd.without(job, state.books.attempts.node[row]):
+    with state.books.jobs.crowd.without(record.id, state.books.attempts.node[row]):
         return _explained(state, record, ordinal, world, request, now_ms)
 
 

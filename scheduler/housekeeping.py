@@ -5,16 +5,19 @@ Owns: what collecting, rollouts, reservations and runs by the clock have in comm
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from cluster.bell import Bell
 from raft.errors import SkerryError
-from scheduler.commands import Command, encode
+from scheduler.commands import Command, QuarantineJob, encode
+from scheduler.errors import JobError
 from scheduler.proposals import Committed, Consensus
 from scheduler.state import State
 
 PROPOSE_S = 10.0
+RESTART_S = 0.1
 
 
 class Log(Protocol):
@@ -45,6 +48,17 @@ class Housekeeper:
         self._log = log
         self._woken = Bell()
         """Rung when the state moved on where this part looks."""
+
+    async def supervise(self, run: Callable[[], Awaitable[None]]) -> None:
+        """Run the controller's loop. If it fails on a job, quarantine that job and restart the loop."""
+        while True:
+            try:
+                return await run()
+            except JobError as error:
+                self._log.warning("quarantining a job", job=error.job, why=error.reason, exc_info=error)
+                command = QuarantineJob(error.job, error.version, error.reason, self._wall_ms())
+                await self._propose(command, "the job was not quarantined")
+                await asyncio.sleep(RESTART_S)
 
     async def _propose(self, command: Command, failure: str) -> Committed | None:
         """Commit a command; where that fails log `failure` and return None, since the next look finds it due again."""

@@ -30,12 +30,13 @@ from scheduler.jobbudget import resolve_budget
 from scheduler.jobhints import ALIASES, HINTS, explained
 from scheduler.jobnetwork import check_network, container_ports, network, protocols
 from scheduler.jobrules import resolve_rules
-from scheduler.jobspec import JobSpec, Resources
-from scheduler.jobtext import check_plain, parse_text
+from scheduler.jobspec import ENV_NAME_MAX, ENV_NAME_PATTERN, QUANTITY_RANGES, JobSpec, Resources
+from scheduler.jobtext import check_plain, parse_text, refuse_foreign
 from scheduler.jobupdate import resolve_update
 from scheduler.model import (
     EXTENDED_MAX,
     GANG_MAX,
+    JOB_FILE_BYTES_MAX,
     RESOURCE_PATTERN,
     UNITS_MAX,
     Limits,
@@ -63,11 +64,10 @@ DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "batch": 6}
 TEXT_BYTES_MAX: Final = 128 << 10
 """Command and environment together; the kernel's own bound for one argument is of this size."""
 
-_QUANTITIES: Final = ("cpu", "memory", "gpu", "ephemeral-storage")
 _RESOURCE: Final = re.compile(RESOURCE_PATTERN)
 _SHOWN: Final = 60
 """So much of a name or value that is wrong is repeated."""
-_ENV_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.A)
+_ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 
 
 def parse_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> JobSpec:
@@ -134,7 +134,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         run_s_max=spec.active_deadline_seconds or 0,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
-    return ResolvedJob(
+    job = ResolvedJob(
         workload,
         spec.replicas,
         *requests,
@@ -155,9 +155,17 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.scheduler_name or "",
         resolve_budget(spec),
     )
+    if (size := len(msgspec.msgpack.encode(job))) > JOB_FILE_BYTES_MAX:
+        raise JobFileError(
+            f"the encoded job has {size} bytes, more than {JOB_FILE_BYTES_MAX}",
+            hint="shorten command, env or the placement rules",
+            field="",
+        )
+    return job
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:
+    refuse_foreign(value)
     try:
         return msgspec.convert(_quantities_as_text(value), JobSpec, strict=True)
     except msgspec.ValidationError as error:
@@ -212,7 +220,7 @@ def _spelt(amounts: object) -> object:
     if not isinstance(amounts, Mapping):
         return amounts
     return {
-        name: str(amount) if name in _QUANTITIES and type(amount) in (int, float) else amount
+        name: str(amount) if name in QUANTITY_RANGES and type(amount) in (int, float) else amount
         for name, amount in amounts.items()
     }
 
@@ -232,7 +240,7 @@ def _check_command(spec: JobSpec) -> None:
 
 def _check_environment(spec: JobSpec) -> None:
     for name in spec.env:
-        if _ENV_NAME.fullmatch(name) is None or len(name) > 256:
+        if _ENV_NAME.fullmatch(name) is None or len(name) > ENV_NAME_MAX:
             raise JobFileError(
                 f"env.{name[:60]} is no name of an environment variable",
                 hint="use letters, digits and underscores, not beginning with a digit",

@@ -16,6 +16,7 @@ from scheduler.jobspec import PREFERRED, REQUIRED, Affinity, JobSpec, NodeAffini
 from scheduler.model import (
     NAMESPACE_NAME,
     NO_RULES,
+    REQUIREMENTS_MAX,
     LabelSelector,
     Neighbours,
     NeighbourTerm,
@@ -143,6 +144,12 @@ def _check_node_term(field: str, term: NodeTerm) -> None:
 
 
 def _check_selector(field: str, selector: LabelSelector | None) -> None:
+    if selector and len(selector.match_labels) + len(selector.match_expressions) > REQUIREMENTS_MAX:
+        raise JobFileError(  # the log stores both as expressions
+            f"{field} has more than {REQUIREMENTS_MAX} matchLabels and matchExpressions in total",
+            hint="select by fewer labels",
+            field=field,
+        )
     for number, requirement in enumerate(selector.match_expressions if selector else ()):
         _check_requirement(f"{field}.matchExpressions[{number}]", requirement, of_nodes=False)
     _refuse_contradiction(field, never_met(selector.requirements()) if selector else "")

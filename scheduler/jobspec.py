@@ -7,19 +7,26 @@ Must not know: what is made of them (`scheduler.jobfile`), or files.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
+import msgspec
 from msgspec import Meta, Struct, field
 
 from scheduler.model import (
+    ACTIVE_DEADLINE_S_MAX,
+    BACKOFF_LIMIT_MAX,
     COMMAND_ARGUMENTS_MAX,
     DEFAULT_POOL,
     ENVIRONMENT_MAX,
+    EXTENDED_MAX,
     GRACE_S_MAX,
     LABELS_MAX,
+    MIN_READY_S_MAX,
     PORTS_MAX,
     PRIORITY_MAX,
+    PROGRESS_DEADLINE_S_MAX,
     REPLICAS_MAX,
+    RESOURCE_PATTERN,
     TERMS_MAX,
     TOLERATIONS_MAX,
     Extended,
@@ -28,6 +35,7 @@ from scheduler.model import (
     Name,
     NeighbourTerm,
     NodeTerm,
+    PortNumber,
     Quantity,
     RestartPolicy,
     SpreadConstraint,
@@ -35,9 +43,19 @@ from scheduler.model import (
     WeightedNeighbourTerm,
     WeightedNodeTerm,
 )
+from scheduler.units import CPU_MILLICORES_MAX, GPUS_MAX, MEMORY_BYTES_MAX, QUANTITY_PATTERN
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
+ENV_NAME_PATTERN: Final = r"^[A-Za-z_][A-Za-z0-9_]*$(?!\n)"
+ENV_NAME_MAX: Final = 256
+QUANTITY_RANGES: Final = {
+    "cpu": (0.001, CPU_MILLICORES_MAX // 1000),
+    "memory": (1, MEMORY_BYTES_MAX),
+    "gpu": (0.001, GPUS_MAX),
+    "ephemeral-storage": (1, MEMORY_BYTES_MAX),
+}
+"""Minimum and maximum of each quantity when it is written as a plain number."""
 
 
 class NodeTerms(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -74,8 +92,8 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """A port that the workload needs on its node's address."""
 
     name: Name
-    host_port: Annotated[int, Meta(ge=1, le=65535)]
-    container_port: Annotated[int, Meta(ge=1, le=65535)] | None = None
+    host_port: PortNumber
+    container_port: PortNumber | None = None
     """Where a workload with its own network listens; None: the same number."""
     protocol: Literal["TCP", "UDP"] = "TCP"
 
@@ -104,7 +122,7 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     limits: ResourceSet = field(default_factory=ResourceSet)
 
 
-Share = Annotated[str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", description="percentage, such as 25%")]
+Share = Annotated[str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4, description="percentage, such as 25%")]
 
 
 class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
@@ -150,11 +168,11 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     ports: Annotated[tuple[Port, ...], Meta(max_length=PORTS_MAX)] = ()
     network: Literal["host", "none", "bridge"] | None = None
     restart_policy: RestartPolicy | None = field(default=None, name="restartPolicy")
-    backoff_limit: Annotated[int, Meta(ge=0, le=1000)] | None = field(default=None, name="backoffLimit")
+    backoff_limit: Annotated[int, Meta(ge=0, le=BACKOFF_LIMIT_MAX)] | None = field(default=None, name="backoffLimit")
     termination_grace_period_seconds: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)] = field(
         default=5, name="terminationGracePeriodSeconds"
     )
-    active_deadline_seconds: Annotated[int, Meta(ge=1, le=31_536_000)] | None = field(
+    active_deadline_seconds: Annotated[int, Meta(ge=1, le=ACTIVE_DEADLINE_S_MAX)] | None = field(
         default=None, name="activeDeadlineSeconds"
     )
     on_disconnect: Literal["keep", "stop"] = "keep"
@@ -174,8 +192,10 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         default=(), name="topologySpreadConstraints"
     )
     strategy: Strategy | None = None
-    min_ready_seconds: Annotated[int, Meta(ge=0, le=3600)] | None = field(default=None, name="minReadySeconds")
-    progress_deadline_seconds: Annotated[int, Meta(ge=1, le=86_400)] | None = field(
+    min_ready_seconds: Annotated[int, Meta(ge=0, le=MIN_READY_S_MAX)] | None = field(
+        default=None, name="minReadySeconds"
+    )
+    progress_deadline_seconds: Annotated[int, Meta(ge=1, le=PROGRESS_DEADLINE_S_MAX)] | None = field(
         default=None, name="progressDeadlineSeconds"
     )
     disruption_budget: DisruptionBudget | None = field(default=None, name="disruptionBudget")
@@ -185,3 +205,27 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     concurrency_policy: Literal["Forbid", "Replace"] | None = field(default=None, name="concurrencyPolicy")
     scheduler_name: Name | None = field(default=None, name="schedulerName")
     """The profile by which its nodes are chosen (`scheduler.engine.profiles`)."""
+
+
+def job_schemas() -> dict[str, Any]:
+    """Return the JSON Schemas of `JobSpec` and its parts, as OpenAPI components.
+
+    They include the forms that admission normalises before decoding: numeric quantities and extended resources.
+    Rules that span several fields are not expressed.
+    """
+    _, schemas = msgspec.json.schema_components([JobSpec], ref_template="#/components/schemas/{name}")
+    requests = schemas[Requests.__name__]
+    for fields in (requests["properties"], schemas[ResourceSet.__name__]["properties"]):
+        for name, (least, most) in QUANTITY_RANGES.items():
+            if name in fields:
+                forms = fields[name]["anyOf"]
+                next(form for form in forms if form["type"] == "string")["pattern"] = f"^{QUANTITY_PATTERN}$"
+                forms.append({"type": "number", "minimum": least, "maximum": most})
+    extended = requests["properties"]["/"]
+    extended["description"] = "Extended resources in normalised form. Job files list them next to cpu and memory."
+    digits = {"type": "string", "pattern": "^[0-9]+$", "maxLength": 10}
+    requests["patternProperties"] = {RESOURCE_PATTERN: {"anyOf": [extended["additionalProperties"], digits]}}
+    requests["maxProperties"] = len(requests["properties"]) + EXTENDED_MAX
+    env = schemas[JobSpec.__name__]["properties"]["env"]
+    env["propertyNames"] = {"pattern": ENV_NAME_PATTERN, "maxLength": ENV_NAME_MAX}
+    return schemas

@@ -8,8 +8,9 @@ Must not know: what a job is.
 from __future__ import annotations
 
 import json
+import re
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import yaml
@@ -20,8 +21,11 @@ from scheduler.model import JOB_FILE_BYTES_MAX
 FORMATS: Final = ("toml", "yaml", "json")
 _ENDINGS: Final = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
 DEPTH_MAX: Final = 32
+_INTEGER_BITS_MAX: Final = 1024
+"""Far above the limit of any field. Python refuses to format much larger integers, even for an error message."""
 _PLAIN: Final = ("null", "bool", "int", "float", "str", "seq")
 """YAML types that are read besides mappings: what TOML and JSON have too."""
+_NOMAD_HCL: Final = re.compile(r'^job[ \t]+"[^"\n]*"[ \t]*\{', re.M)
 
 
 def parse_text(text: str | bytes, *, name: str | None = None, format: str | None = None) -> dict[str, Any]:
@@ -36,6 +40,15 @@ def parse_text(text: str | bytes, *, name: str | None = None, format: str | None
         JobFileError: unknown format, too long, not of the format, or no mapping.
     """
     plain = _decoded(text)
+    try:
+        return _parse(plain, name, format)
+    except JobFileError:
+        if _NOMAD_HCL.search(plain):
+            raise _foreign("a Nomad job") from None
+        raise
+
+
+def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
     chosen = _format_of(plain) if name is None and format is None else _format(name, format)
     loaders: dict[str, Callable[[str], Any]] = {"toml": tomllib.loads, "yaml": _load_yaml, "json": _load_json}
     try:
@@ -44,7 +57,7 @@ def parse_text(text: str | bytes, *, name: str | None = None, format: str | None
         raise
     except RecursionError:
         raise _too_deep("") from None
-    except (ValueError, yaml.YAMLError) as error:
+    except (ValueError, LookupError, yaml.YAMLError) as error:  # PyYAML raises KeyError for `!!bool x`
         raise JobFileError(
             f"this is no {chosen.upper()}: {_one_line(error)}",
             hint=f"mend the {chosen.upper()}, or give the file the ending of what it is: {', '.join(_ENDINGS)}",
@@ -60,6 +73,26 @@ def parse_text(text: str | bytes, *, name: str | None = None, format: str | None
     return loaded
 
 
+def refuse_foreign(document: object) -> None:
+    """Raise JobFileError if the document is a Kubernetes manifest, a Compose file or a Nomad job."""
+    if not isinstance(document, Mapping) or "command" in document:
+        return
+    if "apiVersion" in document:
+        raise _foreign("a Kubernetes manifest")
+    if "services" in document:
+        raise _foreign("a Compose file")
+    if "Job" in document or "TaskGroups" in document:
+        raise _foreign("a Nomad job")
+
+
+def _foreign(what: str) -> JobFileError:
+    return JobFileError(
+        f"this looks like {what}, not a Skerry job",
+        hint='to convert it, see "Coming from Kubernetes or Nomad" in docs/jobs.md',
+        field="",
+    )
+
+
 def check_plain(value: object, path: str = "", depth: int = 0) -> None:
     """Refuse what no format should carry: keys that are no text, NUL characters, deep nesting.
 
@@ -70,6 +103,8 @@ def check_plain(value: object, path: str = "", depth: int = 0) -> None:
         raise _too_deep(path)
     if isinstance(value, str):
         _check_text(value, path)
+    elif isinstance(value, int) and value.bit_length() > _INTEGER_BITS_MAX:
+        raise JobFileError(f"{path}: the number is too large", hint="see Limits in docs/jobs.md", field=path)
     elif isinstance(value, dict):
         for key, inner in value.items():
             if not isinstance(key, str):
@@ -191,7 +226,11 @@ _Loader.yaml_implicit_resolvers = {
 def _load_yaml(text: str) -> Any:
     loader = _Loader(text)
     try:
-        return loader.get_single_data()
+        documents = []
+        while loader.check_data():  # type: ignore[no-untyped-call]
+            if (document := loader.get_data()) is not None:
+                refuse_foreign(document)
+                documents.append(document)
     except yaml.constructor.ConstructorError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else 0
         raise JobFileError(
@@ -201,6 +240,13 @@ def _load_yaml(text: str) -> Any:
         ) from None
     finally:
         loader.dispose()
+    if len(documents) > 1:
+        raise JobFileError(
+            f"a job file holds one job, but this one has {len(documents)} YAML documents",
+            hint="put each job in its own file",
+            field="",
+        )
+    return documents[0] if documents else None
 
 
 def _twice(key: str) -> JobFileError:
@@ -216,7 +262,8 @@ def _too_deep(path: str) -> JobFileError:
 def _one_line(error: Exception) -> str:
     text = str(error)
     if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark) is not None:
-        text = f"{error.problem} (at line {mark.line + 1}, column {mark.column + 1})"
+        problem = ", ".join(filter(None, (error.context, error.problem)))
+        text = f"{problem} (at line {mark.line + 1}, column {mark.column + 1})"
     return " ".join(text.split())[:300]
 
 

@@ -140,6 +140,7 @@ class JobState(StrEnum):
     RESTARTING = "restarting"
     CRASH_LOOPING = "crash-looping"
     DEGRADED = "degraded"
+    QUARANTINED = "quarantined"
     COMPLETE = "complete"
     FAILED = "failed"
     STOPPING = "stopping"

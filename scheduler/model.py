@@ -19,18 +19,26 @@ from scheduler.units import GPUS_MAX
 
 NAME_PATTERN = r"^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$(?!\n)"
 """``$`` alone would let a trailing newline pass."""
-Name = Annotated[str, Meta(pattern=NAME_PATTERN, description="DNS label, RFC 1123")]
+Name = Annotated[str, Meta(pattern=NAME_PATTERN, max_length=63, description="DNS label, RFC 1123")]
 PoolName = Annotated[str, Meta(pattern=rf"^(?!all$){NAME_PATTERN[1:]}", description="DNS label other than all")]
 Quantity = Annotated[str, Meta(max_length=32, description="Kubernetes quantity, such as 250m or 64Mi")]
 RequestId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9._:-]{1,128}$(?!\n)")]
 
+KEY_MAX = 253 + 1 + 63
+"""Characters in a label key or resource name: prefix, slash and name."""
 LABEL_KEY_PATTERN = r"^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$(?!\n)"
 LABEL_VALUE_PATTERN = r"^([A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?)?$(?!\n)"
-LabelKey = Annotated[str, Meta(pattern=LABEL_KEY_PATTERN, description="label key, such as disk or example.org/disk")]
-LabelValue = Annotated[str, Meta(pattern=LABEL_VALUE_PATTERN, description="label value, at most 63 characters")]
+LabelKey = Annotated[
+    str, Meta(pattern=LABEL_KEY_PATTERN, max_length=KEY_MAX, description="label key, such as disk or example.org/disk")
+]
+LabelValue = Annotated[
+    str, Meta(pattern=LABEL_VALUE_PATTERN, max_length=63, description="label value, at most 63 characters")
+]
 
 RESOURCE_PATTERN = r"^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$(?!\n)"
-ResourceName = Annotated[str, Meta(pattern=RESOURCE_PATTERN, description="named resource, such as example.com/fpga")]
+ResourceName = Annotated[
+    str, Meta(pattern=RESOURCE_PATTERN, max_length=KEY_MAX, description="named resource, such as example.com/fpga")
+]
 
 EXTENDED_MAX = 16
 """Named resources of one node, or of one job."""
@@ -47,6 +55,12 @@ REQUIREMENTS_MAX = 32
 VALUES_MAX = 256
 PRIORITY_MAX = 1_000_000_000
 GRACE_S_MAX = 3_600
+ACTIVE_DEADLINE_S_MAX = 31_536_000
+MIN_READY_S_MAX = 3_600
+PROGRESS_DEADLINE_S_MAX = 86_400
+BACKOFF_LIMIT_MAX = 1_000
+SPREAD_MAX = 1_000_000
+"""Limit of maxSkew and minDomains. `TERMS_MAX` such skews in 32-bit fixed point fit in int64."""
 COMMAND_ARGUMENTS_MAX = 256
 ENVIRONMENT_MAX = 256
 PORTS_MAX = 64
@@ -69,6 +83,7 @@ DISK_PRESSURE = "skerry/disk-pressure"
 
 Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
 """Of a resource; sums of two stay within int64."""
+PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
 """Whole numbers of resources that only some nodes have, by name."""
 
@@ -103,7 +118,7 @@ class Toleration(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     ``Gt`` and ``Lt`` compare whole numbers: the taint's value is to be above, or below, `value`.
     """
 
-    key: Annotated[str, Meta(pattern=rf"(^$(?!\n))|{LABEL_KEY_PATTERN}")] = ""
+    key: Annotated[str, Meta(pattern=rf"(^$(?!\n))|{LABEL_KEY_PATTERN}", max_length=KEY_MAX)] = ""
     operator: Literal["Equal", "Exists", "Gt", "Lt"] = "Equal"
     value: LabelValue = ""
     effect: Literal["", "NoSchedule", "PreferNoSchedule", "NoExecute"] = ""
@@ -142,7 +157,7 @@ class WeightedNodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True
 class LabelSelector(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
     """Which workloads are meant; an empty selector means all of them."""
 
-    match_labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(default_factory=dict)
+    match_labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=REQUIREMENTS_MAX)] = field(default_factory=dict)
     match_expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
 
     def requirements(self) -> tuple[Requirement, ...]:
@@ -181,10 +196,10 @@ class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True
     """How evenly workloads are to be spread over the domains of `topology_key`."""
 
     topology_key: LabelKey
-    max_skew: Annotated[int, Meta(ge=1)] = 1
+    max_skew: Annotated[int, Meta(ge=1, le=SPREAD_MAX)] = 1
     when_unsatisfiable: Literal["DoNotSchedule", "ScheduleAnyway"] = "DoNotSchedule"
     label_selector: LabelSelector | None = None
-    min_domains: Annotated[int, Meta(ge=1)] | None = None
+    min_domains: Annotated[int, Meta(ge=1, le=SPREAD_MAX)] | None = None
     node_affinity_policy: Literal["Honor", "Ignore"] = "Honor"
     node_taints_policy: Literal["Honor", "Ignore"] = "Ignore"
 
@@ -192,9 +207,9 @@ class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True
 class Limits(Struct, frozen=True, gc=False, array_like=True):
     """What the cgroup enforces; 0 = no limit asked for."""
 
-    cpu_millicores: int
-    memory_bytes: int
-    pids: int
+    cpu_millicores: Amount
+    memory_bytes: Amount
+    pids: Amount
 
 
 class Workload(Struct, frozen=True, gc=False, array_like=True):
@@ -206,16 +221,16 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     command: tuple[str, ...]
     env: dict[str, str]
     limits: Limits
-    ports: tuple[tuple[str, int], ...]
+    ports: tuple[tuple[str, PortNumber], ...]
     grace_s: Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
     on_disconnect: str
     network: str = ""
     """host | none | bridge; empty: bridge where the node has one, else host."""
-    container_ports: tuple[int, ...] = ()
+    container_ports: tuple[PortNumber, ...] = ()
     """One for each of `ports`; empty: the same numbers."""
     protocols: tuple[str, ...] = ()
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
-    run_s_max: int = 0
+    run_s_max: Annotated[int, Meta(ge=0, le=ACTIVE_DEADLINE_S_MAX)] = 0
     """How long one attempt may run; 0 = no bound."""
 
     def __post_init__(self) -> None:
@@ -250,12 +265,12 @@ NO_RULES = Rules()
 class Update(Struct, frozen=True, gc=False, array_like=True):
     """How allocations are replaced by those of a newer revision, or moved off a drained node (`scheduler.rollout`)."""
 
-    unavailable_max: int = 0
+    unavailable_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     """Allocations that may be away at a time; 0 = any number: all are replaced at once."""
-    ready_ms: int = 0
+    ready_ms: Annotated[int, Meta(ge=0, le=1000 * MIN_READY_S_MAX)] = 0
     """How long a new one has to have run before it counts as ready."""
-    canary: int = 0
-    deadline_ms: int = 0
+    canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
+    deadline_ms: Annotated[int, Meta(ge=0, le=1000 * PROGRESS_DEADLINE_S_MAX)] = 0
     """How long a rollout may go without anything becoming ready; 0 = for ever."""
     auto_rollback: bool = False
 
@@ -286,7 +301,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     memory_bytes: Amount
     pids: Amount
     restart_policy: RestartPolicy
-    backoff_limit: int
+    backoff_limit: Annotated[int, Meta(ge=-1, le=BACKOFF_LIMIT_MAX)]
     """Failed attempts of one allocation before it stays failed; -1 = no bound."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Higher is placed first."""

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 from cluster.bell import Bell
 from raft.errors import SkerryError
 from scheduler.commands import Placement, Plan
+from scheduler.errors import JobError
 from scheduler.proposals import Applied
 from scheduler.state.results import PlanResult, Refusal
 
@@ -125,6 +126,7 @@ class Placer:
         propose: commits a plan and returns once it is applied here; raises SkerryError.
         now_s: monotonic seconds.
         wall_ms: Unix milliseconds, for people.
+        quarantine: takes a job out of the queue when planning fails on it. Without it the error ends `run`.
     """
 
     def __init__(
@@ -136,6 +138,7 @@ class Placer:
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Log,
+        quarantine: Callable[[JobError], Awaitable[None]] | None = None,
     ) -> None:
         self._node = node
         self._engine = engine
@@ -143,6 +146,7 @@ class Placer:
         self._now_s = now_s
         self._wall_ms = wall_ms
         self._log = log
+        self._quarantine = quarantine
         self._woken = Bell()
         self._backoffs = Backoffs()
         self._in_flight: dict[Key, Placement] = {}
@@ -177,7 +181,15 @@ class Placer:
         ring_epoch = 0
         while True:
             skip = self._backoffs.waiting(self._now_s())
-            draft = self._engine.draft(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
+            try:
+                draft = self._engine.draft(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
+            except JobError as error:
+                if self._quarantine is None:
+                    raise
+                await self._quarantine(error)
+                if placements:
+                    break
+                continue
             for placement in draft.placements:
                 key = (placement.allocation, placement.attempt)
                 assert key not in self._in_flight, f"{key} is in flight already"

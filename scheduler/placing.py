@@ -17,9 +17,10 @@ from typing import Protocol
 
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler import evaluations
-from scheduler.commands import Command, Placement, Plan
+from scheduler.commands import Command, Placement, Plan, QuarantineJob
 from scheduler.engine import Draft, Drafter
 from scheduler.engine.aside import LINE_MAX
+from scheduler.errors import JobError
 from scheduler.placer import Key, Log, Placer
 from scheduler.presence import Presence
 from scheduler.proposals import Applied, Consensus
@@ -72,10 +73,14 @@ class StateEngine:
         """See `scheduler.engine.drafts`."""
         if not self._fresh():
             return Draft((), (), more=False)
-        return self._drafter.draft(
-            self._wall_ms(), limit=limit, absent=self._absent(), in_flight=in_flight, skip=skip,
-            owner=self._node, takes=self._takes, regime=self._regime(),
-        )  # fmt: skip
+        try:
+            return self._drafter.draft(
+                self._wall_ms(), limit=limit, absent=self._absent(), in_flight=in_flight, skip=skip,
+                owner=self._node, takes=self._takes, regime=self._regime(),
+            )  # fmt: skip
+        except JobError:
+            self._drafter = Drafter(self._state)  # the old one still holds the allocations of the abandoned plan
+            raise
 
     def next_due_s(self) -> float | None:
         """Seconds until the earliest restart back-off ends."""
@@ -117,6 +122,7 @@ class Placing:
         self._state = state
         self._now_s = now_s
         self._wall_ms = wall_ms
+        self._log = log
         self.tally = Tally()
         self._live: tuple[str, ...] | None = None
         self._fresh = False
@@ -131,7 +137,15 @@ class Placing:
             node, state, absent=self.absent, takes=self.takes,
             regime=lambda: self._live, fresh=lambda: self._fresh, wall_ms=wall_ms,
         )  # fmt: skip
-        self._placer = Placer(node=node, engine=engine, propose=self._propose, now_s=now_s, wall_ms=wall_ms, log=log)
+        self._placer = Placer(
+            node=node,
+            engine=engine,
+            propose=self._propose,
+            now_s=now_s,
+            wall_ms=wall_ms,
+            log=log,
+            quarantine=self.quarantine,
+        )
 
     @property
     def in_flight(self) -> int:
@@ -182,6 +196,15 @@ class Placing:
             group.create_task(self._freshen(), name="freshen")
             group.create_task(self._placer.run(), name="placer")
 
+    async def quarantine(self, error: JobError) -> None:
+        """Quarantine a job and wait until that is applied here. A failed commit is retried when the error recurs."""
+        self._log.warning("quarantining a job", job=error.job, why=error.reason, exc_info=error)
+        try:
+            await self._commit(QuarantineJob(error.job, error.version, error.reason, self._wall_ms()), READY_S)
+        except SkerryError as failure:
+            self._log.warning("the job was not quarantined", code=failure.code, why=failure.message)
+            await asyncio.sleep(RETRY_S)
+
     async def _freshen(self) -> None:
         """After each change of leader, apply everything committed until then before drafting again."""
         while True:
@@ -212,9 +235,9 @@ class Placing:
             self.tally.applied(self._state.books, plan, applied.result, now_ms)
         return applied
 
-    async def _commit(self, plan: Plan, timeout_s: float) -> Applied:
-        """Commit a plan and apply it here too: before that, its allocations would seem to wait still."""
-        applied = await self._door.propose(plan, timeout_s=timeout_s)
+    async def _commit(self, command: Plan | QuarantineJob, timeout_s: float) -> Applied:
+        """Commit a command and apply it here too: before that, its allocations would seem to wait still."""
+        applied = await self._door.propose(command, timeout_s=timeout_s)
         try:
             await self._consensus.wait_applied(applied.index, timeout_s=APPLIED_S)
         except SkerryError as error:

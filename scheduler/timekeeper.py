@@ -71,7 +71,8 @@ class Timekeeper(Housekeeper):
                 await asyncio.sleep(0)
             if number in jobs.timed:
                 job = jobs.by_number[number]
-                at_ms = next_ms(job.spec.timetable, _since_ms(job))
+                with jobs.guard(job, "evaluating its schedule"):
+                    at_ms = next_ms(job.spec.timetable, _since_ms(job))
                 self._next[number] = _Next(inf if at_ms is None else at_ms, job.version, _since_ms(job))
         if len(self._next) > 2 * len(jobs.timed) + AT_ONCE:
             self._next = {number: comes for number, comes in self._next.items() if number in jobs.timed}
@@ -84,7 +85,8 @@ class Timekeeper(Housekeeper):
             if job is None or number not in jobs.timed:
                 del self._next[number]
             elif (job.version, _since_ms(job)) == comes[1:]:  # else it was changed again by now
-                due.append(Run(job.id, job.version, last_ms(job.spec.timetable, now_ms) or int(comes.at_ms)))
+                with jobs.guard(job, "evaluating its schedule"):
+                    due.append(Run(job.id, job.version, last_ms(job.spec.timetable, now_ms) or int(comes.at_ms)))
                 if len(due) == AT_ONCE:
                     break
         return tuple(due)

@@ -25,9 +25,8 @@ _TEXTS_KEPT: Final = 1024
 _EXPONENT_MAX: Final = 18
 
 _WHOLE: Final = re.compile(r"[+-]?[0-9]{1,18}")
-_QUANTITY: Final = re.compile(
-    r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE]([+-]?[0-9]{1,3})|(m|k|M|G|T|P|E|[KMGTPE]i))?", re.A
-)
+QUANTITY_PATTERN: Final = r"([0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:[eE]([+-]?[0-9]{1,3})|(m|k|M|G|T|P|E|[KMGTPE]i))?"
+_QUANTITY: Final = re.compile(QUANTITY_PATTERN)
 _SUFFIXES: Final = {
     "": Fraction(1),
     "m": Fraction(1, 1000),

@@ -10,7 +10,8 @@ from typing import Any
 from cluster.http import Call
 from scheduler.api.jobs import job_path
 from scheduler.api.services import Services, holders, missing
-from scheduler.explain import explain
+from scheduler.errors import JobError
+from scheduler.explain import explain, reason_only
 from scheduler.model import job_id
 
 
@@ -26,7 +27,10 @@ class Explain:
         held = holders(await self._services.rows())
         state = self._services.state
         key = job_id(*job_path(call))
-        found = explain(state, key, self._services.wall_ms(), missing(state, held))
+        try:
+            found = explain(state, key, self._services.wall_ms(), missing(state, held))
+        except JobError as error:
+            found = reason_only(state, *await self._services.quarantine(error, key))
         if found is None:
             raise self._services.no_job(key)
         return {"v": 1, "index": state.index, **found}

@@ -22,26 +22,29 @@ from cluster.http import Call
 from raft.errors import SkerryError
 from scheduler.api.scheduler import check_profile
 from scheduler.api.services import WRITE_S, ReadQuery, Services, holders, in_parts, missing
-from scheduler.commands import COMMAND_BYTES_MAX, PromoteJob, StopJob, SubmitJob, encode
-from scheduler.errors import JobFileError, JobNotFound, NeverFits, RefusedByState
-from scheduler.explain import awaits_nodes, could_ever_fit, why_not_placed
+from scheduler.commands import PromoteJob, StopJob, SubmitJob
+from scheduler.errors import JobError, JobNotFound, NeverFits, RefusedByState
+from scheduler.explain import awaits_nodes, could_ever_fit, quarantine_reason, why_not_placed
 from scheduler.jobfile import resolve_object
 from scheduler.lifecycle import JobState
 from scheduler.model import NAME_PATTERN, ONCE, RequestId, ResolvedJob, job_id
 from scheduler.proposals import Applied
 from scheduler.rehearsal import rehearse
 from scheduler.state.drains import staying
+from scheduler.state.views import job_summary
 from scheduler.timetable import next_ms
 
 ANY_VERSION = -1
 INLINE_MAX = 256
 """A job of more allocations is listed in a thread."""
+JobObject = Annotated[dict[str, Any], Meta(extra_json_schema={"$ref": "#/components/schemas/JobSpec"})]
+"""Validated by `resolve_object` instead of the HTTP layer, so that errors name the field and give a hint."""
 
 
 class SubmitCall(Struct, forbid_unknown_fields=True):
     """A job file as JSON, and the id that makes asking again safe."""
 
-    job: dict[str, Any]
+    job: JobObject
     request_id: RequestId
     expected_version: Annotated[int, Meta(ge=-1, le=1 << 53)] | UnsetType | None = UNSET
     """Only if the job has this version: 0 = only if it is new, -1 or absent = whatever it has."""
@@ -59,7 +62,7 @@ class JobsQuery(ReadQuery, frozen=True):
 class PlanCall(Struct, forbid_unknown_fields=True):
     """A job file as JSON."""
 
-    job: dict[str, Any]
+    job: JobObject
 
 
 class StopCall(Struct, forbid_unknown_fields=True):
@@ -107,8 +110,6 @@ class Jobs:
         name = job_id(job.workload.namespace, job.workload.job)
         version = body.expected_version if isinstance(body.expected_version, int) else ANY_VERSION
         command = SubmitJob(job, body.request_id, version, self._services.wall_ms())
-        if len(encode(command)) > COMMAND_BYTES_MAX:
-            raise JobFileError(f"the job takes more than {COMMAND_BYTES_MAX} bytes", hint="shorten command and env")
 
         async def carry_out() -> Applied:
             await self._refuse_misfit(job, name, body.request_id)
@@ -210,17 +211,28 @@ class Jobs:
         trace.emit("op", ph="ok", op="read", key=key, value=value, **operation)
         if found is None or held is None:
             raise self._services.no_job(key)
-        now_ms = self._services.wall_ms()
-        head = {"v": 1, "index": state.index, **found, "rollout": state.rollout(key, now_ms)}
-        if "schedule" in found:
-            job = state.books.jobs.by_id[key]
-            head["next_run_ms"] = None if job.stopped else next_ms(job.spec.timetable, now_ms)
+        job, now_ms, failure = state.books.jobs.by_id[key], self._services.wall_ms(), None
+        head = {"v": 1, "index": state.index, **found, "rollout": None}
+        try:
+            with state.books.jobs.guard(job, "explaining"):
+                head["rollout"] = state.rollout(key, now_ms)
+                if "schedule" in found:
+                    head["next_run_ms"] = None if job.stopped or job.quarantine else next_ms(job.spec.timetable, now_ms)
+        except JobError as error:
+            failure = error
         if len(held) <= INLINE_MAX:
             allocations = held.json()
         else:
             held.hold()
             allocations = await asyncio.to_thread(held.json)
-        return {**head, "allocations": msgspec.Raw(allocations), "reason": await self._reason(found)}
+        try:
+            head["reason"] = quarantine_reason(job) if job.quarantine else await self._reason(found)
+        except JobError as error:
+            failure = error
+        if failure is not None:
+            job, head["reason"] = await self._services.quarantine(failure, key)
+            head |= job_summary(state.books, job)
+        return {**head, "allocations": msgspec.Raw(allocations)}
 
     # --- inside -------------------------------------------------------------------------------
 

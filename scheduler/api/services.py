@@ -7,7 +7,7 @@ Must not know: any noun.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from itertools import islice
 from typing import Annotated, Any, Protocol
 
@@ -19,7 +19,8 @@ from raft.protocols import File
 from scheduler.changelog import Changelog
 from scheduler.client_sessions import ClientSessions
 from scheduler.commands import NodeChange, Serial
-from scheduler.errors import JobNotFound
+from scheduler.errors import JobError, JobNotFound
+from scheduler.explain import quarantine_reason
 from scheduler.held_session import Door
 from scheduler.members import Members
 from scheduler.output import OutputReader
@@ -27,6 +28,8 @@ from scheduler.proposals import Applied
 from scheduler.roster import Roster, Row
 from scheduler.session_wire import Trace
 from scheduler.state import State
+from scheduler.state.jobs import JobRecord
+from scheduler.state.submission import can_quarantine
 
 READ_S = 3.0
 WRITE_S = 6.0
@@ -80,6 +83,7 @@ class Services:
         wall_ms: Unix milliseconds.
         usable: raises StateDiverged while the state here is not to be used.
         clients: the client sessions here.
+        quarantine: commits the quarantine of a job.
         generation: of the cluster; every restore raises it.
     """
 
@@ -99,6 +103,7 @@ class Services:
         wall_ms: Callable[[], int],
         usable: Callable[[], None],
         clients: ClientSessions,
+        quarantine: Callable[[JobError], Awaitable[None]],
         generation: Callable[[], int],
     ) -> None:
         self.node = node
@@ -114,6 +119,7 @@ class Services:
         self.leader = leader
         self.wall_ms = wall_ms
         self.clients = clients
+        self._quarantine = quarantine
         self.generation = generation
 
     async def fresh(self, query: ReadQuery) -> None:
@@ -130,6 +136,20 @@ class Services:
         others = sorted(job.namespace for job in self.state.books.jobs if job.name == key.partition("/")[2])
         hint = f"there is one in namespace {', '.join(others[:NAMESPACES_NAMED])}" if others else "see `skerry job ls`"
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
+
+    async def quarantine(self, error: JobError, key: str) -> tuple[JobRecord, str]:
+        """Quarantine the job that a read of job `key` failed on. Return job `key` and the reason to show.
+
+        Raises:
+            JobNotFound: job `key` has been garbage collected.
+        """
+        failed = self.state.books.jobs.get(error.job)
+        if failed is not None and can_quarantine(self.state.books, failed):
+            await self._quarantine(error)
+        job = self.state.books.jobs.get(key)
+        if job is None:
+            raise self.no_job(key)
+        return job, quarantine_reason(job) if job.quarantine else str(error)
 
     async def change(self, query: OnceQuery, command: NodeChange) -> Applied:
         """Have a command applied: once, if the caller named it, however often it is asked.

@@ -1,19 +1,23 @@
 """Report cluster health, with or without a quorum.
 
 The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``.
+A quarantined job raises a warning, which does not degrade the cluster.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from cluster.http import Call
 from raft.status import LEARNER, Standing
 from scheduler.api.nodes import join_all
 from scheduler.api.services import Services, holders, in_parts
+from scheduler.explain import quarantine_reason
 from scheduler.model import DISK_PRESSURE
 from scheduler.roster import UNREACHABLE, Row, Verdict, verdict
+from scheduler.state import State
 
 NAMES_PER_ALERT_MAX = 5
 
@@ -57,7 +61,10 @@ class Status:
             "term": found.term,
             "answered_by": self._services.node,
             "alerts": alerts,
-            "warnings": [line for row in rows for line in row.warning.splitlines()],
+            "warnings": [
+                *(line for row in rows for line in row.warning.splitlines()),
+                *_quarantine_warnings(self._services.state),
+            ],
             "replicas": [_row(row) for row in rows],
             "nodes": nodes,
         }
@@ -92,6 +99,15 @@ def replica_alerts(rows: Sequence[Row], quorum: Verdict) -> Iterator[str]:
         elif quorum.available and (row.leader, row.term) != (quorum.leader, quorum.term):
             yield f"replica {row.id}: not following the leader {quorum.leader}"
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
+
+
+def _quarantine_warnings(state: State) -> list[str]:
+    jobs = state.books.jobs
+    named = islice(jobs.quarantined.items(), NAMES_PER_ALERT_MAX)
+    warnings = [quarantine_reason(jobs.by_number[number]) for number, _ in named]
+    if more := len(jobs.quarantined) - len(warnings):
+        warnings.append(f"{more} more quarantined; see `skerry job ls --state quarantined`")
+    return warnings
 
 
 def _row(row: Row) -> dict[str, Any]:

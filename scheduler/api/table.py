@@ -52,6 +52,7 @@ from scheduler.errors import (
     PoolNotFound,
     TraceNotFound,
 )
+from scheduler.jobspec import job_schemas
 
 _READ = (NoQuorum,)
 _WRITE = (NoQuorum, OutcomeUnknown, BadRequest)
@@ -96,7 +97,7 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
     return [
         _get("/v1/status", Status(services).show, "How the cluster is; answers without a quorum too.", **_plain()),
         Route(
-            method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitCall,
+            method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitCall, schemas=job_schemas,
             summary="Create or replace a job; acknowledged once durable on a majority.",
             errors=(*_WRITE, JobFileError, NeverFits), **change,
         ),

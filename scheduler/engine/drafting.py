@@ -150,8 +150,9 @@ class Drafting:
         """Whether all who had to leave for it have left."""
         nodes = self._state.books.nodes
         slot = nodes.slot_of[placement.node]
-        taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
-        return not taken and self.table.ledger.is_free(slot) and not self._is_kept_out(job, slot)
+        with self._state.books.jobs.guard(job, "planning"):
+            taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
+            return not taken and self.table.ledger.is_free(slot) and not self._is_kept_out(job, slot)
 
     def _is_kept_out(self, job: JobRecord, slot: int) -> bool:
         """Whether somebody who is still to leave a node keeps the job from it by rules between workloads."""
@@ -172,10 +173,12 @@ class Drafting:
             name = jobs.lines.take_turn(priority, namespace)
             if name is None:
                 continue
-            if takes is not None and not takes(name):
-                self._make_way(jobs.by_id[name], "foreign")
-            elif not self._is_stuck(job := jobs.by_id[name]):
-                self._turn(job, longest, ahead, movable=len(counts) == 1 and self._regime is None)
+            job = jobs.by_id[name]
+            with jobs.guard(job, "planning"):
+                if takes is not None and not takes(name):
+                    self._make_way(job, "foreign")
+                elif not self._is_stuck(job):
+                    self._turn(job, longest, ahead, movable=len(counts) == 1 and self._regime is None)
 
     def hold(self, job: JobRecord, reservation: Reservation, takes: Callable[[str], bool] | None) -> None:
         """Let the job go first that has a reservation; while it has to wait, nobody after it gets that room."""
@@ -337,7 +340,10 @@ class Drafting:
     def look_again(self, now_ms: int) -> None:
         """Where something fitted nowhere: arrange anew what was placed on its own, if more fits then."""
         look, flights = self._second_look, self._drafter.flights
-        found = look.more_fitting(self._left_out, now_ms)
+        if not look.hopeless:
+            return
+        with self._state.books.jobs.guard(look.hopeless[0], "repacking to fit it"):
+            found = look.more_fitting(self._left_out, now_ms)
         if found is None:
             return
         for key, flight in look.placed.items():
@@ -351,7 +357,8 @@ class Drafting:
             self.blocked.pop(job.id, None)
             self._drafter.stuck.pop(job.id, None)
             if next(self._left_out(job), None) is not None:
-                self._give_up(job, self._request_for(job))
+                with self._state.books.jobs.guard(job, "planning"):
+                    self._give_up(job, self._request_for(job))
 
     def _request_for(self, job: JobRecord) -> PlacementRequest:
         return request_for(job, self.table.world.resources)

@@ -95,6 +95,9 @@ class Drafter:
             owner: the replica that decides, whose nodes are looked at first; "" = all nodes alike.
             takes: whether a job is this decider's to place; None = every job is.
             regime: another one once `takes` may answer differently though the state has the same owners.
+
+        Raises:
+            JobError: planning failed on one job. Discard this planner: its caches may be half updated.
         """
         jobs = self.state.books.jobs
         jobs.promote(now_ms)
@@ -119,7 +122,8 @@ class Drafter:
             drafting.keep([placement for key, placement in nominated.items() if key not in in_flight], takes)
             for priority in jobs.lines.priorities():
                 if kept is not None and priority <= kept[0].spec.priority:
-                    drafting.hold(*kept, takes)
+                    with jobs.guard(kept[0], "planning"):
+                        drafting.hold(*kept, takes)
                     kept = None
                 drafting.serve(priority, takes)
             drafting.look_again(now_ms)
@@ -187,8 +191,9 @@ class Drafter:
         self._table.regard(self.state.books.jobs.usual.kinds())
         for key, placement, job, ordinal in self.flights.unknown(in_flight):
             slot = self.state.books.nodes.last_slot(placement.node)
-            flight = Flight(job.id, request_for(job, self._table.world.resources), slot, job, ordinal, job.version)
-            self._table.ledger.book(flight)
+            with self.state.books.jobs.guard(job, "planning"):
+                flight = Flight(job.id, request_for(job, self._table.world.resources), slot, job, ordinal, job.version)
+                self._table.ledger.book(flight)
             self.flights.add(key, flight)
         return self._table
 

@@ -320,6 +320,11 @@ class Crowd:
         asked = {id(tally): tally for mark in (None, *group.marks()) for tally in self._asking.get(mark, ())}
         return [(tally, weight) for tally in asked.values() if (weight := tally.question.weigh(group))]
 
+    def reset(self) -> None:
+        """Drop cached tallies and hypothetical workloads, which an exception may have left half updated."""
+        self._guests.clear()
+        self._forget()
+
     def _forget(self) -> None:
         self._tallies.clear()
         self._asking.clear()

@@ -53,7 +53,7 @@ def whole(resources: Sequence[str], capacity: ByResource, gpus: Int64s | None) -
         capacity: by resource and node.
         gpus: (nodes, devices): thousandths of each; None where no node has any.
     """
-    amounts = {name: int(column.sum()) for name, column in zip(resources, capacity, strict=True)}
+    amounts = {name: sum(column.tolist()) for name, column in zip(resources, capacity, strict=True)}
     return {**amounts, GPU: 0 if gpus is None else int(gpus.sum()), ALLOCATIONS: _ALLOCATIONS_MAX}
 
 

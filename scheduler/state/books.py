@@ -247,7 +247,7 @@ class Books:
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
         """Keep `jobs.finished` true: nothing of the job lives or waits, and nothing will by itself."""
-        idle = job.live == 0 and not len(job.waiting)
+        idle = job.live == 0 and not len(job.waiting) and not job.quarantine
         ends = job.spec.timetable == ONCE and (job.replicas > 0 or job.spec.workload.kind == "batch")
         if idle and (job.stopped or ends):
             self.jobs.finished.setdefault(job.number, time_ms)

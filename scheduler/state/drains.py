@@ -50,6 +50,8 @@ def staying(books: Books, job: JobRecord) -> str:
 
 
 def _why(books: Books, job: JobRecord) -> str:
+    if job.quarantine:
+        return "the job is quarantined"
     if job.spec.workload.kind == "batch":
         return "a batch may finish"
     now, most = books.budgets.standing(job), job.spec.update.unavailable_max

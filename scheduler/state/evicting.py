@@ -135,10 +135,12 @@ def _ends(books: Books, slot: int) -> Iterator[tuple[int, float]]:
     off = _is_off(entry)
     for row in sorted(books.nodes.rows[slot]):
         told = attempts.stop_index[row] and (attempts.fence[row] or not off)  # else it is yet to end with its machine
-        if told or attempts.job[row] not in books.jobs.lingering:
+        if told or attempts.job[row] not in books.jobs.lingering or books.job_of(row).quarantine:
             continue
-        tolerations = books.jobs.spec_of(books.job_of(row), attempts.version[row]).tolerations
-        placed_ms = attempts.placed_ms[row]
-        ends = (max(since_ms, placed_ms) + 1000 * tolerated_s(tolerations, taint) for taint, since_ms in taints)
-        if (until_ms := min(ends, default=inf)) < inf:
+        with books.jobs.guard(books.job_of(row), "checking its tolerations"):
+            tolerations = books.jobs.spec_of(books.job_of(row), attempts.version[row]).tolerations
+            placed_ms = attempts.placed_ms[row]
+            ends = (max(since_ms, placed_ms) + 1000 * tolerated_s(tolerations, taint) for taint, since_ms in taints)
+            until_ms = min(ends, default=inf)
+        if until_ms < inf:
             yield row, until_ms

@@ -20,6 +20,7 @@ from scheduler.engine.ports import key
 from scheduler.engine.ports import shown as port_shown
 from scheduler.engine.resources import Amounts
 from scheduler.engine.shares import taken_by
+from scheduler.errors import JobError
 from scheduler.model import ONCE, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.columns import Int64s
 from scheduler.state.lines import Lines
@@ -103,6 +104,8 @@ class JobRecord(Struct, eq=False, gc=False):
     """When that was, Unix milliseconds.  For metrics alone: no snapshot has it, so it is 0 after one was read."""
     standing: Standing = Standing()
     stopped: bool = False
+    quarantine: str = ""
+    """Why scheduling of the job is suspended; empty if it is not."""
     requests: dict[str, Request] = {}
     newest: Int64s = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
     """Row of the newest attempt by ordinal, -1 = none; may be longer than `replicas`."""
@@ -193,6 +196,23 @@ class JobRecord(Struct, eq=False, gc=False):
         self.per_node.add(slot, change)
 
 
+class _Guard(Struct, gc=False):
+    """See `JobTable.guard`. A class is cheaper than `contextmanager`, and the planner enters one for every job."""
+
+    crowd: Crowd
+    job: JobRecord
+    activity: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, Exception):
+            self.crowd.reset()  # shared with apply, which must give the same result on every replica
+            if not isinstance(error, JobError | MemoryError):  # lack of memory is not the job's fault
+                raise JobError(self.job.id, self.job.version, self.activity, error) from error
+
+
 class JobTable:
     """All jobs by id, in order of their creation."""
 
@@ -209,6 +229,8 @@ class JobTable:
         """Numbers of jobs with rules about other workloads."""
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
         """By job number: what jobs were before, oldest first."""
+        self.quarantined: Objects[str] = Objects(str)
+        """Reasons for quarantine, by job number."""
         self.rolling: dict[int, None] = {}
         """Numbers of jobs whose rollout is under way."""
         self.timed: dict[int, int] = {}
@@ -245,6 +267,22 @@ class JobTable:
         self.by_id[record.id] = self.by_number[record.number] = record
         return record
 
+    def guard(self, record: JobRecord, activity: str) -> _Guard:
+        """Return a context manager that turns an exception into a `JobError` for this job.
+
+        The guarded code must not change replicated state. If guards are nested, the innermost names the job.
+        """
+        return _Guard(self.crowd, record, activity)
+
+    def set_quarantine(self, record: JobRecord, reason: str) -> None:
+        """Quarantine a job, or release it if `reason` is empty."""
+        record.quarantine = reason
+        if reason:
+            self.quarantined[record.number] = reason
+        else:
+            self.quarantined.discard(record.number)
+        self._note(record)
+
     def save(self, record: JobRecord) -> None:
         """Write down what was changed of a record; to be called whenever one of `JobRow`'s fields was."""
         self.rows[record.number] = JobRow(
@@ -267,7 +305,7 @@ class JobTable:
         else:
             self.rolling.pop(record.number, None)
         self.timed.pop(record.number, None)
-        if record.spec.timetable != ONCE and not record.stopped:
+        if record.spec.timetable != ONCE and not record.stopped and not record.quarantine:
             self.timed_stamp += 1
             self.timed[record.number] = self.timed_stamp
         if record.number in self.guarded or record.spec.available_min:
@@ -339,6 +377,7 @@ class JobTable:
         record = JobRecord(number, row.spec)
         record.version, record.shape_version = row.version, row.shape_version
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
+        record.quarantine = self.quarantined.get(number, "")
         record.requests, record.standing = dict(row.requests), row.standing
         self.by_id[record.id] = self.by_number[number] = record
         self.replicas_total += record.replicas
@@ -352,7 +391,12 @@ class JobTable:
             lambda: (self.next_number, tuple(self.finished.items())),
             self._put_counters,
         )
-        return {"jobs/rows": self.rows, "jobs/revisions": self.revisions, "jobs/counters": counters}
+        return {
+            "jobs/rows": self.rows,
+            "jobs/revisions": self.revisions,
+            "jobs/counters": counters,
+            "jobs/quarantined": self.quarantined,
+        }
 
     def _put_counters(self, value: tuple[int, tuple[tuple[int, int], ...]]) -> None:
         self.next_number, finished = value

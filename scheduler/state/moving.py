@@ -57,6 +57,8 @@ def may_move(books: Books, mover: JobRecord, job: JobRecord) -> bool:
 def _takes_part(books: Books, job: JobRecord) -> bool:
     """A nomination keeps room but no neighbours: it promises nothing to a gang, or under rules between workloads."""
     profile = name_of(books.profiles.chosen, job.spec.profile, job.namespace)
+    if job.quarantine:
+        return False
     return profile == FRAGMENTATION.name and not job.spec.gang and job.number not in books.jobs.ruled
 
 

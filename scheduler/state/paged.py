@@ -20,7 +20,8 @@ import msgspec
 
 OBJECTS_SHIFT: Final = 8
 """256 objects a page: encoding one holds the interpreter for a fraction of a millisecond."""
-PAGE_BYTES_MAX: Final = 64 << 20
+PAGE_BYTES_MAX: Final = 704 << 20
+"""Must hold the largest valid page: 256 jobs with 10 revisions of 256 KiB each."""
 DIGEST_BYTES: Final = 16
 
 _COMPRESSION: Final = 1

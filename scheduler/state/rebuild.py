@@ -104,7 +104,7 @@ def _held(books: Books) -> dict[int, int]:
 
 def _queue(books: Books, job: JobRecord) -> None:
     """In the order of ordinals; how long each has waited is not replicated."""
-    if job.stopped or job.awaits_its_time:
+    if job.stopped or job.quarantine or job.awaits_its_time:
         return
     ordinals = books.idle(job, 0, job.replicas)
     if (job.newest[: job.replicas] == NONE).all():

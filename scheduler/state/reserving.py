@@ -21,6 +21,7 @@ from scheduler.commands import Reserve
 from scheduler.engine import filters, gpus
 from scheduler.engine.flights import request_for
 from scheduler.engine.profiles import BUILT_IN, name_of
+from scheduler.errors import JobError
 from scheduler.evaluations import due_ms
 from scheduler.state.allocations import NONE
 from scheduler.state.books import Books
@@ -43,7 +44,10 @@ NODES_MAX: Final = 64
 
 def reserve(books: Books, index: int, command: Reserve) -> Result:
     """Keep room for whoever should have it by now, if anybody."""
-    found = choose(books, command.time_ms)
+    try:
+        found = choose(books, command.time_ms)
+    except JobError:  # nothing has changed yet; the leader's controller hits the same error and quarantines the job
+        found = None
     if found is None:
         return Result(index=index)
     books.reservations.put(found)
@@ -67,10 +71,12 @@ def choose(books: Books, time_ms: int) -> Reservation | None:
     kinds: dict[Hashable, tuple[JobRecord, list[int]]] = {}
     for job, ordinals in starving(books, time_ms):
         if job is not holder and (priority is None or job.spec.priority > priority):
-            kinds.setdefault(_kind(job, len(ordinals)), (job, ordinals))
+            with books.jobs.guard(job, "reserving capacity"):
+                kinds.setdefault(_kind(job, len(ordinals)), (job, ordinals))
     first = time_ms // TURN_MS * KINDS_MAX % len(kinds) if len(kinds) > KINDS_MAX else 0
     for job, ordinals in list(kinds.values())[first : first + KINDS_MAX]:
-        seats = _seats(books, job, ordinals)
+        with books.jobs.guard(job, "reserving capacity"):
+            seats = _seats(books, job, ordinals)
         if seats is not None:
             return Reservation(job.number, job.version, time_ms, seats)
     return NOBODYS if vain else None
@@ -84,7 +90,8 @@ def _kind(job: JobRecord, count: int) -> Hashable:
 def _will_fit(books: Books, job: JobRecord, kept: Reservation) -> bool:
     """Whether a reservation is still good for something: more important work may have come between, and stay."""
     seats = Counter(seat.slot for seat in kept.seats)
-    return all(_room(books, job, slot) >= count for slot, count in seats.items())
+    with books.jobs.guard(job, "reserving capacity"):
+        return all(_room(books, job, slot) >= count for slot, count in seats.items())
 
 
 def starving(

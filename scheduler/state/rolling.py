@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from scheduler.commands import PromoteJob, RollOut, Rollout
 from scheduler.differences import differences
+from scheduler.errors import JobError
 from scheduler.model import AT_ONCE, ONCE, ResolvedJob, job_id
 from scheduler.rollout import NOTHING, Fleet, Phase, Step, next_step
 from scheduler.state.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, UNKNOWN_CODE
@@ -113,10 +114,11 @@ def step_of(books: Books, job: JobRecord, now_ms: int) -> Step:
     if job.stopped or not job.replicas:
         return NOTHING
     began_ms = max(1, job.standing.time_ms) if job.standing.rolls else 0
-    return next_step(
-        job.spec.update, _fleet(books, job), began_ms=began_ms, promoted=job.standing.promoted, now_ms=now_ms,
-        needed=job.spec.available_min,
-    )  # fmt: skip
+    with books.jobs.guard(job, "reconciling its deployment"):
+        return next_step(
+            job.spec.update, _fleet(books, job), began_ms=began_ms, promoted=job.standing.promoted, now_ms=now_ms,
+            needed=job.spec.available_min,
+        )  # fmt: skip
 
 
 def due(books: Books, now_ms: int, numbers: Iterable[int] | None = None) -> tuple[RollOut | None, int | None]:
@@ -128,7 +130,7 @@ def due(books: Books, now_ms: int, numbers: Iterable[int] | None = None) -> tupl
     times = []
     for number in candidates(books) if numbers is None else numbers:
         job = books.jobs.by_number.get(number)
-        if job is None:
+        if job is None or job.quarantine:
             continue
         step = step_of(books, job, now_ms)
         if step.stop and (started_ms := int(_fleet(books, job).since_ms.max(initial=0))) > now_ms:
@@ -153,7 +155,12 @@ def candidates(books: Books) -> list[int]:
 
 def advance(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Change]:
     """Carry out the step of this moment; returns what the trace is told."""
-    step = step_of(books, job, time_ms)
+    if job.quarantine:
+        return []
+    try:
+        step = step_of(books, job, time_ms)
+    except JobError:  # nothing has changed yet; the leader's controller hits the same error and quarantines the job
+        return []
     if step.phase is Phase.STALLED and _may_go_back(books, job):
         return _go_back(books, job, index, time_ms)
     if step.stop:

@@ -28,7 +28,7 @@ def start_runs(books: Books, index: int, command: StartRuns) -> Result:
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
-    waits = job.spec.timetable != ONCE and not job.stopped
+    waits = job.spec.timetable != ONCE and not job.stopped and not job.quarantine
     return waits and job.version == run.version and run.due_ms > job.standing.run_ms
 
 

@@ -31,7 +31,7 @@ from scheduler.state.rebuild import rebuild
 FORMAT: Final = 5
 """Of the stream, and of what the digest is over: whatever changes the bytes of a page is another format."""
 CHUNK_BYTES: Final = 256 << 10
-LATER: Final = ("nodes/removed", "moves/rows")
+LATER: Final = ("nodes/removed", "moves/rows", "jobs/quarantined")
 """Sections that older programs refuse: left out while they are empty, so that all replicas understand each other."""
 _LENGTH_BYTES: Final = 4
 _FRAME_BYTES_MAX: Final = PAGE_BYTES_MAX

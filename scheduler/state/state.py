@@ -114,6 +114,8 @@ class State:
                 return submission.submit(books, index, command)
             case commands.StopJob():
                 return submission.stop(books, index, command)
+            case commands.QuarantineJob():
+                return submission.quarantine(books, index, command)
             case commands.StopUnknown():
                 return reporting.stop_unknown(books, index, command)
             case commands.RegisterNode():

@@ -1,4 +1,4 @@
-"""Applying SubmitJob and StopJob.
+"""Applying SubmitJob, StopJob and QuarantineJob.
 
 Owns: request ids, compare-and-set on the version, and what a new specification does to the
 attempts of the one before.  Must not know: placement.
@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from scheduler.commands import StopJob, SubmitJob
+from scheduler.commands import QuarantineJob, StopJob, SubmitJob
 from scheduler.dimensions import need_of
 from scheduler.engine.shares import taken_by
 from scheduler.model import AT_ONCE, DEFAULT_POOL, NO_RULES, ONCE, ResolvedJob, job_id
@@ -41,13 +41,17 @@ def submit(books: Books, index: int, command: SubmitJob) -> JobResult:
     refused = _version_conflict(job, name, command.expected_version, index) or _too_many(books, job, command.job, index)
     if refused is not None:
         return refused
-    if job is not None and not job.stopped and job.spec == command.job:
+    if job is not None and not job.stopped and not job.quarantine and job.spec == command.job:
         return _granted(books, job, index, command, digest, "unchanged")
     refused = _over_quota(books, job, command.job, index)
     if refused is not None:
         return refused
     outcome = "created" if job is None else "replaced"
     created, job = job is None, job or books.jobs.create(command.job)
+    if job.quarantine:
+        books.jobs.set_quarantine(job, "")
+        for ordinal in books.idle(job, 0, job.replicas):
+            books.reconsider(job, ordinal)
     rolled = _put(books, job, command, index, created=created)
     return _granted(books, job, index, command, digest, outcome, rolled)
 
@@ -67,12 +71,33 @@ def stop(books: Books, index: int, command: StopJob) -> JobResult:
     outcome = "unchanged" if job.stopped else "stopped"
     if not job.stopped:
         job.stopped = True
+        if job.quarantine:
+            books.jobs.set_quarantine(job, "")
         books.nominations.drop_all(job.number)
         job.standing = replace(job.standing, rolls=False)  # else the leader would ask for its next step for ever
         job.waiting.clear()
         books.jobs.note_waiting(job)
         books.order_stops(job, 0, index)
     return _granted(books, job, index, command, digest, outcome)
+
+
+def quarantine(books: Books, index: int, command: QuarantineJob) -> JobResult:
+    """Take a job out of every queue until it is resubmitted or stopped. Its allocations keep running."""
+    job = books.jobs.get(command.job)
+    if job is None or job.version != command.version or not can_quarantine(books, job):
+        return JobResult(index=index, job=command.job, outcome="unchanged")
+    books.jobs.set_quarantine(job, command.reason)
+    books.nominations.drop_all(job.number)
+    books.reservations.end(job)
+    job.waiting.clear()
+    books.jobs.note_waiting(job)
+    change: Change = ("quarantine", {"index": index, "job": job.id, "version": job.version, "why": command.reason})
+    return JobResult(index=index, job=job.id, version=job.version, outcome="quarantined", changes=(change,))
+
+
+def can_quarantine(books: Books, job: JobRecord) -> bool:
+    """Return whether the job is still being scheduled."""
+    return not (job.stopped or job.quarantine or job.number in books.jobs.finished)
 
 
 def _put(books: Books, job: JobRecord, command: SubmitJob, index: int, *, created: bool) -> list[Change]:

@@ -17,7 +17,7 @@ from scheduler.engine.ports import shown as shown_port
 from scheduler.engine.resources import Amounts
 from scheduler.engine.shares import UNIT, share, whole
 from scheduler.engine.world import World
-from scheduler.lifecycle import job_state
+from scheduler.lifecycle import JobState, job_state
 from scheduler.model import DEFAULT_POOL, NO_RULES, ONCE, POOL_LABEL, AllocationState
 from scheduler.quotas import spelled_all
 from scheduler.session import Assignment, StopOrder
@@ -80,6 +80,8 @@ def counts(books: Books, job: JobRecord) -> dict[str, int]:
 
 def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
     """One word for the job (`lifecycle.JobState`); `tally` are its `counts`."""
+    if job.quarantine:
+        return JobState.QUARANTINED.value
     complete, broken = _settled(books, job)
     return job_state(
         stopped=job.stopped,
@@ -161,6 +163,7 @@ def job_summary(books: Books, job: JobRecord) -> dict[str, Any]:
         "counts": tally,
         "failures": _failures(books, job),
         "index": job.submitted_index,
+        **({"quarantine": job.quarantine} if job.quarantine else {}),
     }
 
 

@@ -34,6 +34,9 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     else:
         columns = ("job", "kind", "version", "replicas", "state", "failures")
         print_table(columns, [[row.get(c) for c in columns] for row in answer["jobs"]])
+        for row in answer["jobs"]:
+            if "quarantine" in row:
+                print(f"{row['job']} is quarantined: {row['quarantine']}")
     return 0
 
 
@@ -52,7 +55,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
         print_json(answer)
         return int(bool(wrong))
     print(f"job {answer['job']}: {answer['state']}")
-    if answer["rollout"]["phase"] != "done":
+    if answer["rollout"] and answer["rollout"]["phase"] != "done":
         print(rollout_words(answer))
     if "schedule" in answer:
         print(_timetable_words(answer))
@@ -76,7 +79,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
 def _timetable_words(answer: dict[str, Any]) -> str:
     """When a job runs that runs by the clock."""
     runs = [f"runs at {answer['schedule']} ({answer['timeZone']})"]
-    for when, time_ms in (("last due", answer["last_run_ms"]), ("next", answer["next_run_ms"])):
+    for when, time_ms in (("last due", answer["last_run_ms"]), ("next", answer.get("next_run_ms"))):
         if time_ms:
             runs.append(f"{when} {_moment(time_ms)}")
     return ", ".join(runs)

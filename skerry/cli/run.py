@@ -83,6 +83,8 @@ async def submit_and_wait(
             while True:
                 shown = await client.job(answer["job"])
                 answer["state"] = shown["state"]
+                if shown["state"] == "quarantined" or shown["rollout"] is None:
+                    raise JobFailed(shown["reason"], hint="this is a bug in Skerry; a replica's log has the traceback")
                 if (line := _tally(shown)) != last:
                     progress(f"  {line}")
                     last, since, told = line, time.monotonic(), False

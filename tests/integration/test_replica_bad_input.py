@@ -30,6 +30,11 @@ WRONG_JOBS: list[dict[str, Any]] = [
     {"name": "x", "command": ["/bin/true"], "resources": {"limits": {"memory": "12 bananas"}}},
     {"name": "x", "command": ["/bin/true"], "replicas": -1},
     {"name": "x", "command": ["/bin/true"], "replicas": 10**9},
+    {
+        "name": "x",
+        "command": ["x"],
+        "topologySpreadConstraints": [{"topologyKey": "z", "labelSelector": {}, "maxSkew": 10**10}],
+    },
 ]
 
 WRONG_CALLS: list[tuple[str, str, Any, int]] = [
@@ -54,6 +59,9 @@ WRONG_CALLS: list[tuple[str, str, Any, int]] = [
     ("POST", "/v1/namespaces/team", {"remove": ["wine"]}, 422),
     ("POST", "/v1/namespaces/team", {"weight": 0}, 400),
     ("POST", "/v1/namespaces/Not%20One", {"weight": 1}, 400),
+    ("POST", "/v1/namespaces/team", {"weight": 10**10}, 400),
+    ("POST", "/v1/namespaces/team", {"put": {"memory": "2Ei"}}, 400),
+    ("POST", "/v1/pools/default", {"overcommit": {"cpu": "9999"}}, 400),
     ("GET", "/nothing/here", None, 404),
     ("DELETE", "/v1/jobs", None, 405),
 ]
@@ -95,6 +103,9 @@ async def test_every_call_needs_the_token_but_health_and_description(shared: Rep
     assert (await shared.call("GET", "/healthz", via="n1", token=""))["ok"] is True
     description = await shared.call("GET", "/openapi.json", via="n1", token="")
     assert "/v1/jobs/{namespace}/{name}" in description["paths"]
+    schemas = description["components"]["schemas"]
+    assert schemas["SubmitCall"]["properties"]["job"]["$ref"] == "#/components/schemas/JobSpec"
+    assert schemas["JobSpec"]["required"] == ["name", "command"]
 
 
 @pytest.mark.asyncio(loop_scope="module")

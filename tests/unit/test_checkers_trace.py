@@ -200,6 +200,10 @@ def own_report(made: TraceMaker) -> None:
     made.emit("n1", "inv", name="apply", ok=False, why="it broke")
 
 
+def job_quarantined(made: TraceMaker) -> None:
+    made.emit("n1", "quarantine", job="default/web", why="internal error")
+
+
 def two_at_once(made: TraceMaker) -> None:
     made.remove(lambda line: line["k"] == "run" and line["do"] == "exit")
 
@@ -242,6 +246,7 @@ FORGERIES: list[tuple[Callable[[TraceMaker], None], str]] = [
     (overwritten, "committed-kept"),
     (forgotten_after_restart, "committed-kept"),
     (own_report, "own-invariants"),
+    (job_quarantined, "own-invariants"),
     (two_at_once, "at-most-one-process"),
     (stopped_by_nobody, "absence-never-stops"),
     (old_token, "fencing"),

@@ -326,7 +326,14 @@ BAD_TEXTS = [
     ("yaml", "1: web", "quotes"),
     ("yaml", "? [a, b]\n: c", "quotes"),
     ("yaml", "<<: {name: web}", "merges"),
-    ("yaml", "name: web\n---\nname: api", "YAML"),
+    ("yaml", "name: web\n---\nname: api", "its own file"),
+    ("yaml", "name: !!bool web", "YAML"),
+    ("yaml", "apiVersion: v1\nkind: Pod", "Coming from"),
+    ("yaml", "apiVersion: v1\n---\napiVersion: apps/v1", "Coming from"),
+    ("yaml", "name: shop\nservices: {web: {image: nginx}}", "Coming from"),
+    ("json", '{"Job": {"ID": "web"}}', "Coming from"),
+    ("hcl", '# web\njob "web" {\n  type = "service"\n}', "Coming from"),
+    pytest.param("toml", "resources.requests.cpu = 0x" + "f" * 5000, "Limits", id="huge-integer"),
     ("yaml", "name: web\n\tcommand: [x]", "YAML"),
     ("yaml", "x: " + "[" * 10_000, "no field"),
     ("yaml", "name: \x01web", "YAML"),
@@ -357,6 +364,17 @@ def test_a_bad_text_is_refused_with_a_hint(format: str, text: str, hint: str) ->
     assert caught.value.code == "bad-job"
     assert hint in caught.value.hint
     assert len(str(caught.value)) < 1000
+
+
+@pytest.mark.parametrize("text", ["{}---\n", "---\n{}...\n", "---\n# empty\n---\n{}---\n---\n"])
+def test_empty_yaml_documents_are_ignored(text: str) -> None:
+    job = "name: web\ncommand: [x]\n"
+    assert load_job(text.format(job), format="yaml") == load_job(job, format="yaml")
+
+
+def test_yaml_error_keeps_both_halves_of_the_parser_message() -> None:
+    with pytest.raises(JobFileError, match="while parsing a flow sequence, expected"):
+        load_job("name: [a", format="yaml")
 
 
 def test_an_expanding_alias_bomb_is_refused_before_it_expands() -> None:

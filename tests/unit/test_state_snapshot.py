@@ -238,9 +238,10 @@ def test_objects_are_copied_by_pages_on_the_first_write_after_a_freeze() -> None
     assert first[1].digest() != objects.freeze()[1].digest()
 
 
-def test_a_page_that_would_inflate_beyond_all_bounds_is_refused() -> None:
+def test_a_page_that_would_inflate_beyond_all_bounds_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     import zlib
 
-    bomb = zlib.compress(bytes(80 << 20), 9)
+    monkeypatch.setattr(f"{unpacked.__module__}.PAGE_BYTES_MAX", 1 << 20)
+    bomb = zlib.compress(bytes(2 << 20), 9)
     with pytest.raises(ValueError, match="too large"):
         unpacked(bomb)

@@ -249,6 +249,7 @@ def test_a_command_about_what_is_gone_by_then_stops_no_replica() -> None:
     gone, end = "default/gone.0", commands.AllocationStatus("default/gone.0", 1, 1, "exited", 0, "", BAD)
     late: tuple[commands.Command, ...] = (
         commands.StopJob("default", "gone", "r", 1),
+        commands.QuarantineJob("default/gone", 1, "error", 1),
         commands.PromoteJob("default", "gone", 1, 1),
         commands.RollOut((commands.Rollout("default/gone", 1),), 1),
         commands.StartRuns((commands.Run("default/gone", 1, 1),), 1),

@@ -37,12 +37,14 @@ def trace_complete(trace: Trace) -> Finding:
 
 
 def own_invariants(trace: Trace) -> Finding:
-    """No process reported a broken invariant of its own (`inv`)."""
+    """No process reported a broken invariant of its own (`inv`), and no internal error quarantined a job."""
     verdict = Verdict("own-invariants")
     verdict.checked = len(trace.events)
     for event in trace.kind("inv"):
         if event.f.get("ok") is False:
             verdict.violated(f"{event.n} reports: {event.text('name')}: {event.text('why')}", event)
+    for event in trace.kind("quarantine"):
+        verdict.violated(f"job {event.text('job')} was quarantined: {event.text('why')}", event)
     return verdict.finding("no events")
 
 
