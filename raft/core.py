@@ -214,7 +214,7 @@ class Core:
             state.wrote(state.now_ns - began_ns)
         state.disk_full = event.full
         state.durability.completed(event.write, event.last_term, event.last_index, state.log)
-        state.announce_durable()
+        state.announce_durable(event.write)
         if state.leads:
             if state.durability.index > state.commit_index:
                 self._replication.advance_commit()

@@ -189,7 +189,7 @@ class State:
         self._installing: Base | None = None
         self._hard_state_changed = False
         self._announced = self.log.last_index
-        self._vote_announced = recovered.hard_state
+        self._votes_in_flight: list[tuple[int, VoteCast]] = []  # by write number, oldest first
         self._log_at_vote = (0, 0)
         self.configurations.appended(entries)
         if snapshot is not None:
@@ -401,8 +401,11 @@ class State:
         waits = after_persist or self._hard_state_changed or not self.durability.hard_state_durable
         self.effects.append(Send(to, message, waits))
 
-    def announce_durable(self) -> None:
-        """Tell the trace what became durable: entries, and the vote of this term."""
+    def announce_durable(self, write: int) -> None:
+        """Trace the entries and votes that are durable now that all writes up to `write` have completed.
+
+        A vote is traced even if a newer term began during its write: the response is still sent and can elect a leader.
+        """
         durable = self.durability.index
         if self._installing is not None and durable >= self._installing.index:
             self.effects.append(Installed(self.term, self._installing))
@@ -410,13 +413,8 @@ class State:
         if durable > self._announced:
             first, self._announced = self._announced + 1, durable
             self.effects.append(Appended(self.term, first, durable, self.log.marks(first, durable)))
-        if self.voted_for is None or self._hard_state_changed or not self.durability.hard_state_durable:
-            return
-        cast = HardState(self.term, self.voted_for)
-        if cast != self._vote_announced:
-            self._vote_announced = cast
-            why = "own candidacy" if self.voted_for == self.id else "its log is at least as up to date (§5.4.1)"
-            self.effects.append(VoteCast(self.term, self.voted_for, why, self._log_at_vote))
+        while self._votes_in_flight and self._votes_in_flight[0][0] <= write:
+            self.effects.append(self._votes_in_flight.pop(0)[1])
 
     def finish_step(self) -> list[Effect]:
         """The step's effects, its one write first: nothing that waits for it can come before it."""
@@ -430,6 +428,9 @@ class State:
         entries = self.log.slice(self._changed_from, last) if self._changed_from <= last else ()
         hard_state = HardState(self.term, self.voted_for) if self._hard_state_changed else None
         number = self.durability.begin(last, self._hard_state_changed, self.now_ns)
+        if hard_state is not None and self.voted_for is not None:
+            why = "own candidacy" if self.voted_for == self.id else "its log is at least as up to date (§5.4.1)"
+            self._votes_in_flight.append((number, VoteCast(self.term, self.voted_for, why, self._log_at_vote)))
         base, self._new_base = self._new_base, None
         self._changed_from, self._hard_state_changed = NEVER_NS, False
         return Persist(number, hard_state, entries, base)

@@ -42,6 +42,19 @@ def test_one_vote_a_term_and_the_same_one_again() -> None:
     assert [(cast.term, cast.candidate) for cast in table.seen("n1", VoteCast)] == [(2, "n2")]
 
 
+@pytest.mark.parametrize("votes_again", [True, False])
+def test_vote_overtaken_by_a_newer_term_is_traced_when_its_response_is_sent(votes_again: bool) -> None:
+    table = Table(logs={"n1": [1, 1]})
+    table.receive("n2", "n1", VoteRequest(2, 2, 1, False, False))
+    table.receive("n3", "n1", VoteRequest(3, 2 if votes_again else 1, 1, False, False))
+    assert not table.seen("n1", VoteCast)
+    for _ in range(2):
+        table.sync_one("n1")
+        granted = [(reply.term, to) for _, to, reply in table.mail if reply.granted]
+        assert [(cast.term, cast.candidate) for cast in table.seen("n1", VoteCast)] == granted
+    assert len(granted) == 1 + votes_again
+
+
 def test_a_vote_survives_a_restart() -> None:
     table = Table()
     table.receive("n2", "n1", VoteRequest(2, 1, 1, False, False))
