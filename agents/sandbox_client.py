@@ -326,7 +326,7 @@ class SandboxClient:
 
     def _take(self, message: dict[str, Any]) -> None:
         if self._clocks is not None and "hlc" in message:
-            self._clocks.observe(int(message.get("lc", 0)), int(message["hlc"]))
+            self._clocks.observe(*msgspec.convert((message.get("lc", 0), message["hlc"]), tuple[int, int]))
         if "ev" in message:
             record = msgspec.convert(message["record"], WorkloadRecord)
             if self._events.qsize() >= EVENTS_MAX - 1:

@@ -24,6 +24,9 @@ LEASES_DENSER = 20
 PROCESS_META: dict[str, Any] = {}
 """Fields that every trace file of this process opens with; filled before anything starts (deliberate bugs in force)."""
 
+CLOCK_SKEW_NS_MAX = 60 * 10**9
+"""How far a received logical clock may be ahead of the local wall clock."""
+
 _LOGICAL_BITS = 16
 _INCARNATION_BYTES = 4
 
@@ -125,6 +128,7 @@ class Tracer:
         self._messages = 0
         self._lamport = 0
         self._hlc = 0
+        self._rejected_clocks = 0
 
     def emit(self, kind: str, /, **fields: Any) -> str:
         """Record one event and return its reference; "" while the trace is off.  Never raises, never blocks."""
@@ -158,7 +162,20 @@ class Tracer:
         return self._lamport, self._hlc
 
     def observe(self, lc: int, hlc: int) -> None:
-        """Merge the clocks of a received message; call before emitting its "recv"."""
+        """Merge the clocks of a received message unless they are implausible; call before emitting its "recv".
+
+        The limits depend on the wall clock only, so a series of small steps cannot pass them either. A Lamport clock
+        is limited to one event per microsecond since 1970. The message itself stays valid: logical clocks only order
+        the trace, and a machine with a wrong wall clock must keep working.
+        """
+        if lc <= self._lamport and hlc <= self._hlc:
+            return
+        limit_ns = self._wall_ns() + CLOCK_SKEW_NS_MAX
+        if lc > limit_ns // 1000 or hlc > hybrid_floor(limit_ns):
+            self._rejected_clocks += 1
+            if self._rejected_clocks.bit_count() == 1:  # exponential backoff
+                self.emit("note", text=f"rejected implausible logical clocks ({self._rejected_clocks} so far)")
+            return
         if lc > self._lamport:
             self._lamport = lc
         if hlc > self._hlc:

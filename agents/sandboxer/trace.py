@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 VERSION: Final = 1
-_LAMPORT_MAX: Final = 1 << 62
+_CLOCK_SKEW_MS_MAX: Final = 60_000
 _HLC_COUNTER_BITS: Final = 16
 
 
@@ -53,8 +53,11 @@ class Tracer:
         return self._lamport, self._hlc
 
     def observe(self, lamport: Any, hlc: Any) -> None:
-        """Merge the clocks of a received message; nonsense is ignored."""
-        if isinstance(lamport, int) and isinstance(hlc, int) and 0 <= lamport < _LAMPORT_MAX and 0 <= hlc < 1 << 62:
+        """Merge the clocks of a received message, with the limits of `cluster.trace.Tracer.observe`."""
+        if not (isinstance(lamport, int) and isinstance(hlc, int)):
+            return
+        limit_ms = time.time_ns() // 1_000_000 + _CLOCK_SKEW_MS_MAX
+        if lamport <= limit_ms * 1000 and hlc <= limit_ms << _HLC_COUNTER_BITS:
             self._lamport = max(self._lamport, lamport)
             self._hlc = max(self._hlc, hlc)
 

@@ -9,6 +9,7 @@ import time
 import pytest
 from structlog.testing import capture_logs
 
+from agents.sandboxer.trace import Tracer as SandboxerTracer
 from chaos.trace.checkers.completeness import trace_complete
 from chaos.trace.reader import read_trace
 from cluster import trace_writer
@@ -69,6 +70,21 @@ def test_the_hybrid_clock_never_goes_back_and_passes_what_it_received(tmp_path, 
     assert clocks[2] == clocks[1] + 1001
     assert events[2]["lc"] == 101
     assert clocks[3] == (clock.wall // 1_000_000) << 16
+
+
+@pytest.mark.parametrize("sandboxer", [False, True])
+@pytest.mark.parametrize("step", [(1 << 61, 0), (0, 1 << 61), (1 << 48, 0), (0, 10_000 << 16)])
+def test_received_clocks_cannot_be_ratcheted_past_the_wall_clock(tmp_path, clock, monkeypatch, sandboxer, step):
+    monkeypatch.setattr("time.time_ns", clock.wall_ns)
+    tracer = SandboxerTracer("a1", "0", None) if sandboxer else file_tracer("n1", tmp_path, clock, incarnation="0")
+    for _ in range(100):
+        *_, lc, hlc = tracer.tick() if sandboxer else tracer.stamp_send()
+        tracer.observe(lc + step[0], hlc + step[1])
+    assert lc < 1 << 53
+    assert hlc >> 16 <= clock.wall // 1_000_000 + 60_000
+    if not sandboxer:
+        tracer.close()
+        assert 1 <= sum("implausible" in event.get("text", "") for event in lines(tmp_path)) <= 7
 
 
 def test_message_ids_are_unique_and_their_clocks_lie_below_the_send_event(tmp_path, clock):
