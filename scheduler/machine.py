@@ -96,9 +96,11 @@ class Machine:
     def _applied(self, entry: Entry) -> Result:
         try:
             return self.state.apply(entry.index, entry.term, entry.data)
-        except CommandTooNew:
+        except CommandTooNew as error:
+            error.details["index"] = entry.index
             raise
         except Exception as error:
-            self._log.error("a command tripped over the state", index=entry.index, error=repr(error), exc_info=True)
+            hint = f"if every replica fails here, see `skerry recover --until-index {entry.index - 1}`"
+            self._log.error("cannot apply a log entry", index=entry.index, error=repr(error), hint=hint, exc_info=True)
             self._observer.emit("inv", name="apply", ok=False, index=entry.index, why=repr(error))
             raise

@@ -118,11 +118,13 @@ def restore(backup: Path, directory: Path, owner: Owner, dice: Dice, wall_us: in
     return _revived(ancestry, configuration)
 
 
-def survivor(directory: Path, owner: Owner, dice: Dice) -> tuple[LogStore, Ancestry]:
+def survivor(directory: Path, owner: Owner, dice: Dice, until_index: int | None = None) -> tuple[LogStore, Ancestry]:
     """Open the directory of a survivor; the store is to be closed.
 
+    The returned ancestry ends at `until_index`, by default at the end of the log.
+
     Raises:
-        RestoreError: it never belonged to a cluster, or its state is known to be wrong.
+        RestoreError: it never belonged to a cluster, its state is known to be wrong, or `until_index` is out of range.
         StoreLocked: its replica runs.
         StoreError: it is damaged, or another's.
     """
@@ -130,7 +132,7 @@ def survivor(directory: Path, owner: Owner, dice: Dice) -> tuple[LogStore, Ances
         raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
     store = _open(directory, owner, dice)
     try:
-        return store, _ancestry(store, directory)
+        return store, _ancestry(store, directory, until_index)
     except BaseException:
         store.close()
         raise
@@ -139,13 +141,17 @@ def survivor(directory: Path, owner: Owner, dice: Dice) -> tuple[LogStore, Ances
 def recover(store: LogStore, ancestry: Ancestry, owner: Owner, wall_us: int) -> Revived:
     """Make a survivor the only replica of a new generation.
 
-    All entries of its log count, also those that were never acknowledged; what only others had is lost.
+    All entries up to the end of `ancestry` are applied, including unacknowledged ones. Later entries are discarded.
+
+    Raises:
+        RestoreError: an entry cannot be applied; nothing was changed.
     """
-    configuration = revive(store, owner.node, ancestry, _frozen(_replayed(store)), wall_us)
+    state = _replayed(store, ancestry.end.index)
+    configuration = revive(store, owner.node, ancestry, _frozen(state), wall_us)
     return _revived(ancestry, configuration)
 
 
-def _ancestry(store: LogStore, directory: Path) -> Ancestry:
+def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> Ancestry:
     found, configurations = store.recovered, Configurations()
     configurations.appended(found.entries)
     if found.snapshot is not None:
@@ -158,21 +164,34 @@ def _ancestry(store: LogStore, directory: Path) -> Ancestry:
             f"the state in {directory} is known to be wrong", hint="recover from another survivor, or from a backup"
         )
     log = Log(found.entries, found.base)
-    return Ancestry(configurations.current, Base(log.last_index, log.last_term, log.hash_at(log.last_index)))
+    first = found.snapshot.index if found.snapshot else 1
+    end = log.last_index if until_index is None else until_index
+    if not first <= end <= log.last_index:
+        raise RestoreError(
+            f"cannot recover until index {end}: {directory} covers indexes {first} to {log.last_index}",
+            hint="choose an index in that range, use another replica, or restore a backup",
+        )
+    return Ancestry(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
 
 
-def _replayed(store: LogStore) -> State:
-    """The state after everything that the store holds."""
+def _replayed(store: LogStore, until_index: int) -> State:
+    """The state after applying the log up to and including `until_index`."""
     found, state = store.recovered, State()
     if found.snapshot is not None:
         state.restore(found.snapshot.index, found.snapshot.term, store.snapshots.chunks(found.snapshot))
     for entry in found.entries:
-        if entry.index <= state.index:
+        if not state.index < entry.index <= until_index:
             continue
-        if entry.kind == COMMAND:
-            state.apply(entry.index, entry.term, entry.data)
-        else:
+        if entry.kind != COMMAND:
             state.advance(entry.index, entry.term)
+            continue
+        try:
+            state.apply(entry.index, entry.term, entry.data)
+        except Exception as error:
+            raise RestoreError(
+                f"log entry {entry.index} cannot be applied: {error!r}",
+                hint=f"pass --until-index {entry.index - 1} to discard it and all later entries",
+            ) from error
     return state
 
 

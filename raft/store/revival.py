@@ -47,7 +47,7 @@ def revive(
     """
     before, end = ancestry.configuration, ancestry.end
     term = max(end.term, store.hard_state.term) + 1
-    base = Base(max(end.index + 1, wall_us), term, end.prefix_hash)
+    base = Base(max(end.index + 1, store.last_index + 1, wall_us), term, end.prefix_hash)
     gone = [each for each in members(before).values() if each != store.store_id]
     configuration = Configuration(
         before.cluster_id,

@@ -83,6 +83,12 @@ def restore(
 
 @click.command()
 @click.option("--accept-data-loss", is_flag=True, help="Do it: what this survivor does not have is lost.")
+@click.option(
+    "--until-index",
+    type=click.IntRange(min=1),
+    metavar="INDEX",
+    help="Keep the log up to and including this index, and discard later entries.  [default: the whole log]",
+)
 @directory_options
 def recover(
     config: Path | None,
@@ -92,11 +98,14 @@ def recover(
     output: str,
     *,
     accept_data_loss: bool,
+    until_index: int | None,
 ) -> int:
     """Begin anew from one survivor, when the majority of the voters is lost for good.
 
     Its replica must not run.  Without --accept-data-loss it only says what it would do.  The other replicas of before
     are refused from then on: empty their directories, and let them join.
+
+    If a log entry crashes every replica, pass the index before it as --until-index.
     """
     from cluster.dice import SystemDice
     from scheduler.restoring import recover as recover_
@@ -104,12 +113,14 @@ def recover(
 
     loaded = load_settings(config, settings, {"replica.id": id_, "replica.dir": directory})
     owner = _owner(loaded)
-    store, ancestry = survivor(Path(loaded.config.replica.dir), owner, SystemDice())
+    store, ancestry = survivor(Path(loaded.config.replica.dir), owner, SystemDice(), until_index)
     try:
         if not accept_data_loss:
             others = ", ".join(each for each in sorted(ancestry.configuration.voters) if each != owner.node) or "others"
+            kept, last = ancestry.end.index, store.last_index
+            discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
             raise UsageError(
-                f"{owner.node} has the log up to index {ancestry.end.index} (term {ancestry.end.term}); "
+                f"{owner.node} has the log up to index {last} (term {store.last_term}); {discarded}"
                 f"writes that only {others} had would be lost, and {others} could not come back",
                 hint="bring a majority back if you can; else compare survivors, take the one with the highest term, "
                 "then index, and repeat with --accept-data-loss",

@@ -13,6 +13,10 @@ import msgspec
 import pytest
 from agent_process import AgentProcess
 
+from cluster.dice import SystemDice
+from raft.disk import RealDisk
+from raft.messages import COMMAND, Entry
+from raft.store.log_store import LogStore
 from tests.support.replicas import ROOT, Answered, ReplicaCluster
 
 pytestmark = pytest.mark.root
@@ -149,3 +153,32 @@ async def test_a_survivor_becomes_a_cluster_of_one_that_the_others_cannot_rejoin
     assert [member["id"] for member in members["members"]] == ["n2"]
     with pytest.raises(Answered):
         await cluster.call("GET", "/v1/jobs", via="n1")
+
+
+async def test_recover_until_index_repairs_a_log_that_crashes_the_replica(tmp_path: Path) -> None:
+    async with ReplicaCluster(tmp_path, 1) as cluster:
+        replica = cluster.replicas["n1"]
+        await cluster.start()
+        await cluster.formed(60.0)
+        await cluster.submit("kept", via="n1")
+        await replica.kill()
+        store = LogStore.open(RealDisk(tmp_path / "n1"), node_id="n1", cluster_name="test", dice=SystemDice())
+        good = store.last_index
+        store.append(None, (Entry(store.last_term, good + 1, COMMAND, bytes.fromhex("dc000263c0")),))
+        store.close()
+        await replica.start()
+        assert await replica.exited() == 1
+
+        code, response = await skerry(cluster, "n1", "recover", "--accept-data-loss")
+        assert code == 1
+        assert f"--until-index {good} " in response["error"]["hint"]
+        code, response = await skerry(cluster, "n1", "recover", f"--until-index={good}")
+        assert code == 2
+        assert f"entries {good + 1} to {good + 1} would be discarded" in response["error"]["message"]
+        code, response = await skerry(cluster, "n1", "recover", f"--until-index={good}", "--accept-data-loss")
+        assert (code, response["index"]) == (0, good)
+
+        await cluster.start()
+        await cluster.formed(60.0)
+        await cluster.submit("new", via="n1")
+        assert sorted(await cluster.jobs("n1")) == ["default/kept", "default/new"]

@@ -160,3 +160,15 @@ def test_there_is_nothing_to_recover_where_no_cluster_was(tmp_path: Path) -> Non
     LogStore.open(RealDisk(tmp_path / "n1"), node_id="n1", cluster_name="reef", dice=SeededDice(1)).close()
     with pytest.raises(SkerryError, match="empty replica"):
         survivor(tmp_path / "n1", OWNER, SeededDice(1))
+
+
+def test_recovery_until_an_index_discards_later_entries_and_does_not_reuse_their_indexes(tmp_path: Path) -> None:
+    lived(tmp_path)
+    store, ancestry = survivor(tmp_path, OWNER, SeededDice(1), until_index=2)
+    assert recover(store, ancestry, OWNER, 0).index == 2
+    store.close()
+    _, state, _ = reopened(tmp_path)
+    assert (state.index, state.books.shards.epoch) == (4, 0)
+    for outside in (3, 5):
+        with pytest.raises(RestoreError, match="covers indexes 4 to 4"):
+            survivor(tmp_path, OWNER, SeededDice(1), until_index=outside)
