@@ -16,6 +16,7 @@ from raft.configuration import Standing, standing
 from raft.digests import Digests
 from raft.effects import Effect, Role
 from raft.election import Elections
+from raft.errors import ProtocolViolation
 from raft.events import (
     ApplyDone,
     ChangeMembers,
@@ -43,6 +44,7 @@ from raft.leases import Leases
 from raft.log import Log
 from raft.membership import Membership
 from raft.messages import (
+    TERM_STEP_MAX,
     Admission,
     Append,
     AppendReply,
@@ -259,6 +261,8 @@ class Core:
         configuration names.
         """
         state = self._state
+        if message.term > state.term + TERM_STEP_MAX and state.configuration is not None:
+            raise ProtocolViolation(f"term {message.term} is implausibly far ahead of {state.term}")
         if type(message) is VoteRequest:
             if state.configuration is None:
                 return  # an empty replica takes no part in votes (see `founding`)

@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raft.effects import Persist, RoleChanged, Send, VoteCast
+from raft.errors import ProtocolViolation
 from raft.events import PeerGone, Tick
 from raft.messages import NOOP, Append, AppendReply, HardState, VoteReply, VoteRequest
 from tests.support.raft_table import T, Table
@@ -53,6 +54,13 @@ def test_vote_overtaken_by_a_newer_term_is_traced_when_its_response_is_sent(vote
         granted = [(reply.term, to) for _, to, reply in table.mail if reply.granted]
         assert [(cast.term, cast.candidate) for cast in table.seen("n1", VoteCast)] == granted
     assert len(granted) == 1 + votes_again
+
+
+def test_implausible_term_is_rejected() -> None:
+    table = Table()
+    with pytest.raises(ProtocolViolation, match="implausibl"):
+        table.receive("n2", "n1", VoteRequest((1 << 62) - 1, 1, 1, False, False))
+    assert table.cores["n1"].term == 1
 
 
 def test_a_vote_survives_a_restart() -> None:
