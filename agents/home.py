@@ -41,6 +41,7 @@ class Home:
         self.directory = directory
         self._files = files
         self._identity = identity
+        self._location = files.location()
 
     @classmethod
     def open(
@@ -80,8 +81,8 @@ class Home:
 
     @property
     def installation(self) -> str:
-        """Random id of this directory."""
-        return self._identity.installation
+        """The directory's random ID and its location, so that a copy is not mistaken for a restart."""
+        return f"{self._identity.installation}@{self._location}"
 
     def remember(self, cluster_id: str) -> None:
         """Belong to this cluster from now on; durable on return.

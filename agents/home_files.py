@@ -19,6 +19,10 @@ IDENTITY_NAME = "agent.json"
 class HomeFiles(Protocol):
     """What `agents.home.Home` needs of a disk; a simulated one stands in."""
 
+    def location(self) -> str:
+        """Identify the directory itself: a copy on the same machine has a different location."""
+        ...
+
     def read(self) -> bytes | None:
         """Contents of ``agent.json``; None if there is none."""
         ...
@@ -50,6 +54,11 @@ class LockedDirectory:
             os.close(lock)
             raise
         return cls(directory, lock)
+
+    def location(self) -> str:
+        """The directory's device and inode numbers."""
+        status = self._directory.stat()
+        return f"{status.st_dev:x}:{status.st_ino:x}"
 
     def read(self) -> bytes | None:
         """See `HomeFiles.read`."""

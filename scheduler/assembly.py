@@ -39,7 +39,7 @@ from scheduler.changelog import Changelog
 from scheduler.client_keeper import ClientKeeper
 from scheduler.client_sessions import ClientSessions
 from scheduler.collector import Collector
-from scheduler.commands import VERSION
+from scheduler.commands import VERSION, Command, RegisterNode
 from scheduler.engine.profiles import BUILT_IN, Profile
 from scheduler.evictor import Evictor
 from scheduler.fingerprint import Fingerprint
@@ -156,7 +156,7 @@ class Replica:
             machine=self.machine,
             observer=self.tracer,
             threads=host.threads,
-            admitted=Agreement(mine.id, self.links.understood).admitted,
+            admitted=Agreement(mine.id, self.links.understood, check=self._check_command).admitted,
         )
         self.proposals = Proposals(
             node=mine.id,
@@ -437,6 +437,10 @@ class Replica:
 
     # --- wiring -------------------------------------------------------------------------------
 
+    def _check_command(self, command: Command) -> None:
+        if isinstance(command, RegisterNode):
+            self.lease_keeper.check_registration(command)
+
     def _deliver(self, sender: str, message: Message, store: str) -> None:
         self.driver.receive(sender, message, store)
 
@@ -496,6 +500,7 @@ class Replica:
 
     def _row(self) -> Row:
         status = self.driver.status()
+        alerts = (self.guard.alert, self.lease_keeper.alert, *self.lease_keeper.duplicate_alerts(), self._disk_alert())
         return Row(
             status.id,
             status.role,
@@ -505,7 +510,7 @@ class Replica:
             status.applied_index,
             "",
             self.sessions.usage(),
-            "\n".join(alert for alert in (self.guard.alert, self.lease_keeper.alert, self._disk_alert()) if alert),
+            "\n".join(alert for alert in alerts if alert),
             (status.voters, status.outgoing) if status.outgoing else (status.voters,) if status.voters else (),
             self.driver.standing.value,
             status.election_timeout_ms,

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raft.messages import UNREADABLE
-from scheduler.errors import REASON_MAX, CommandTooNew
+from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model import (
     AT_ONCE,
     DEFAULT_POOL,
@@ -45,7 +45,10 @@ Every entry gets it once all replicas know it (`scheduler.upgrading`); of those 
 """
 COMMAND_BYTES_MAX = 1 << 20
 
-TimeMs = Annotated[int, Meta(ge=0, le=1 << 53)]
+TimeMs = Annotated[int, Meta(ge=0, le=1 << 47)]
+"""Up to the year 6429, which `datetime` can represent."""
+ShortText = Annotated[str, Meta(max_length=262)]
+Text = Annotated[str, Meta(max_length=4096)]
 Identity = Annotated[str, Meta(min_length=1, max_length=253)]
 Sequence = Annotated[int, Meta(ge=-1, le=1 << 62)]
 Epoch = Annotated[int, Meta(ge=0, le=1 << 62)]
@@ -70,13 +73,13 @@ class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
     incarnation: Identity
     boot_id: Identity
     capacity: Capacity
-    isolation: str
-    isolation_why: str
-    address: str
+    isolation: ShortText
+    isolation_why: Text
+    address: ShortText
     time_ms: TimeMs
     labels: Labels = {}
     taints: Taints = ()
-    installation: str = ""
+    installation: ShortText = ""
     """Random id of the agent's directory; "" from an agent that has none."""
     gpus: Gpus = NO_GPUS
     pool: PoolName = DEFAULT_POOL
@@ -86,7 +89,7 @@ class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
     """Create or replace a job.  Idempotent by (namespace, job, request id)."""
 
     job: ResolvedJob
-    request_id: str
+    request_id: ShortText
     expected_version: int
     """Compare-and-set on the job's version; -1 = any, 0 = must be new."""
     time_ms: TimeMs
@@ -97,7 +100,7 @@ class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
     namespace: str
     name: str
-    request_id: str
+    request_id: ShortText
     time_ms: TimeMs
 
 
@@ -139,10 +142,10 @@ class Plan(Struct, frozen=True, gc=False, array_like=True, tag=4):
 class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
     """What a node saw of one attempt; lower (epoch, incarnation's, sequence) are ignored."""
 
-    allocation: str
-    epoch: int
+    allocation: Identity
+    epoch: Epoch
     sequence: Sequence
-    state: str
+    state: ShortText
     """running | exited"""
     pid: Annotated[int, Meta(ge=0, le=1 << 31)]
     cgroup: str
@@ -162,7 +165,7 @@ class StopUnknown(Struct, frozen=True, gc=False, array_like=True, tag=6):
     """A node reported workloads that the state does not know: commit stop records for them."""
 
     node: str
-    allocations: tuple[tuple[str, int], ...]
+    allocations: tuple[tuple[Identity, Epoch], ...]
     """(allocation, epoch) pairs."""
     time_ms: TimeMs
 
@@ -453,8 +456,14 @@ def encode(command: Command, rules: int = 1) -> bytes:
 
     So a program of the version before reads on until a command really means something new to it.  For the log its
     leader raises the rules; who applies a command to a state of its own gives `RULES`.
+
+    Raises:
+        BadCommand: a number or string cannot be represented.
     """
-    return _encoder.encode(Envelope(max(version_of(command), rules), command))
+    try:
+        return _encoder.encode(Envelope(max(version_of(command), rules), command))
+    except (OverflowError, UnicodeEncodeError) as error:
+        raise BadCommand.because(error) from None
 
 
 def version_of(command: Command | AcquireLock | ReleaseLock) -> int:

@@ -38,6 +38,17 @@ class JobError(Exception):
         super().__init__(f"{job}: {self.reason}")
 
 
+class BadCommand(SkerryError):
+    """A proposed command is malformed or has a value out of range. It was not appended to the log."""
+
+    code = "bad-command"
+
+    @classmethod
+    def because(cls, reason: object) -> BadCommand:
+        """Wrap an encoding or validation error."""
+        return cls(f"invalid command: {str(reason)[:300]}", hint="check the names and numbers in the request")
+
+
 class CommandTooNew(SkerryError):
     """The log holds a command of a newer version: this replica must stop rather than guess."""
 
@@ -61,6 +72,12 @@ class NodeUnreachable(SkerryError):
 
     code = "node-unreachable"
     retryable = True
+
+
+class NodeInUse(SkerryError):
+    """Another agent holds the lease for this node ID."""
+
+    code = "node-in-use"
 
 
 class NeverFits(SkerryError):

@@ -13,16 +13,20 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from msgspec import Struct
+
 from cluster.bell import Bell
 from cluster.trace import lease_sample
 from raft.errors import NotLeader, SkerryError
-from scheduler.commands import Command, Loss, NodeSettled, NodesLost, SetNodeTaints, encode
+from scheduler.commands import Command, Loss, NodeSettled, NodesLost, RegisterNode, SetNodeTaints, encode
+from scheduler.errors import NodeInUse
 from scheduler.flapping import FLAPPING, Flaps
 from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered, Rules
 from scheduler.proposals import Consensus
 from scheduler.renewals import GRANTED, WITHHELD, Grant, Renewal, RenewCall, RenewReply, sharing_s
 from scheduler.session_wire import Trace
 from scheduler.state import State
+from scheduler.state.losses import in_use
 from scheduler.state.nodes import Registration
 from scheduler.state.results import LossResult
 
@@ -31,6 +35,9 @@ RETRY_S = 0.1
 IDLE_NS = 5_000 * MS_NS
 LOSSES_MAX = 64
 """Nodes in one command."""
+DUPLICATE_ALERT_NS = 15_000 * MS_NS
+"""How long the alert outlasts a duplicate agent's last attempt; several times the agent's longest retry interval."""
+DUPLICATE_ALERTS_MAX = 16
 TOLD_MAX = 64
 """Renewals named in one trace event."""
 
@@ -41,6 +48,15 @@ class Log(Protocol):
     def warning(self, event: str, **fields: Any) -> Any:
         """Say that something is odd."""
         ...
+
+
+class _Duplicate(Struct, frozen=True):
+    """Rejected attempts to register under the node ID that incarnation `holder` has."""
+
+    holder: str
+    address: str
+    first_ns: int
+    last_ns: int
 
 
 class LeaseKeeper:
@@ -87,6 +103,7 @@ class LeaseKeeper:
         self._untainting: asyncio.Task[None] | None = None
         self._woken = Bell()
         self._refused: dict[str, int] = {}
+        self._duplicates: dict[str, _Duplicate] = {}
         self._confirmed_rounds = 0
         self.alert = ""
         """Why no node is declared lost now, "" when nothing is wrong."""
@@ -151,6 +168,53 @@ class LeaseKeeper:
             self._refused[renewal.node] = renewal.number
             self._trace.emit("lease", do="refused", node=renewal.node, number=renewal.number, deadline_ns=0, why=code)
 
+    # -- duplicate agents --------------------------------------------------------------------------
+
+    def check_registration(self, command: RegisterNode) -> None:
+        """Reject a second agent for a live node before its registration is appended to the log.
+
+        A clone of a whole disk differs from the original only in its boot ID, so the state machine takes it for a
+        reboot. The leader can tell them apart: after a real reboot, the previous agent no longer renews its lease.
+
+        Raises:
+            NodeInUse: the registered agent may still be alive.
+            NotLeader: this replica does not track the leases.
+        """
+        known = self._state.registration(command.node)
+        if known is None or known.lost_index:
+            return
+        conflict = in_use(self._state.books, self._state.index, known, command)
+        if conflict is None and command.boot_id == known.boot_id:
+            return
+        table, now_ns = self._reigning(), self._now_ns()
+        if conflict is None and now_ns - table.last_seen_ns(known.node) >= self._rules.lease_ns // 2:
+            return
+        earlier = self._recent_duplicate(known.node)
+        first_ns = earlier.first_ns if earlier else now_ns
+        self._duplicates[known.node] = _Duplicate(known.incarnation, command.address, first_ns, now_ns)
+        if conflict is not None:
+            raise NodeInUse(conflict.message, hint=conflict.hint)
+        raise NodeInUse(
+            f"an agent with another boot ID holds the lease of node {known.node}",
+            hint="after a reboot, wait a few seconds; give a cloned machine its own node ID and an empty directory",
+        )
+
+    def duplicate_alerts(self) -> list[str]:
+        """One alert per node that renewed its lease after a second agent was rejected, which shows that both run."""
+        self._duplicates = {node: each for node, each in self._duplicates.items() if self._recent_duplicate(node)}
+        return [
+            f"duplicate agent for node {node} rejected (address {each.address!r}): "
+            "stop it, or give it its own node ID and an empty directory"
+            for node, each in self._duplicates.items()
+            if self._table is not None and self._table.last_seen_ns(node) > each.first_ns
+        ][:DUPLICATE_ALERTS_MAX]
+
+    def _recent_duplicate(self, node: str) -> _Duplicate | None:
+        found, known = self._duplicates.get(node), self._state.registration(node)
+        if found is None or known is None or known.incarnation != found.holder:
+            return None
+        return found if self._now_ns() - found.last_ns < DUPLICATE_ALERT_NS else None
+
     # -- one reign ---------------------------------------------------------------------------------
 
     def applied(self, index: int) -> None:
@@ -179,7 +243,7 @@ class LeaseKeeper:
         self._term = self._current_term()
         now_ns = self._now_ns()
         table, self._flaps = LeaseTable(self._rules, now_ns), Flaps(now_ns)
-        self._unsettled, self._settling, self._refused = {}, {}, {}
+        self._unsettled, self._settling, self._refused, self._duplicates = {}, {}, {}, {}
         self._seen_index = self._state.index
         for node in sorted(self._state.books.nodes.slot_of):
             known = self._state.registration(node)

@@ -171,6 +171,11 @@ class LeaseTable:
             return None
         return entry.known
 
+    def last_seen_ns(self, node: str) -> int:
+        """When the node last renewed or registered; the time of the election if it has done neither since."""
+        entry = self._entries.get(node)
+        return self._elected_ns if entry is None else entry.seen_ns
+
     def _seen(self, entry: _Entry, now_ns: int) -> None:
         entry.seen_ns = max(entry.seen_ns, now_ns)
         entry.lasting_ns = self.rules.lease_ns

@@ -18,7 +18,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from scheduler.commands import AllocationStatus, Labels, Taints
+from scheduler.commands import AllocationStatus, Epoch, Identity, Labels, Serial, ShortText, Taints
 from scheduler.model import DEFAULT_POOL, NO_GPUS, Capacity, Gpus, PoolName, Workload
 
 SESSION_PATH = "/v1/agents"
@@ -26,6 +26,7 @@ FRAME_BYTES_MAX = 4 << 20
 PROTOCOL_VERSION = 1
 
 
+LogicalClock = Annotated[int, Meta(ge=0, lt=1 << 62)]
 Key = tuple[str, int]
 """(allocation, epoch): one attempt."""
 
@@ -37,10 +38,10 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     """Who dials."""
 
     protocol: int
-    node: str
+    node: ShortText
     incarnation: str
     boot_id: str
-    cluster_id: str
+    cluster_id: ShortText
     """The cluster this node worked for last, or "" (a node of another cluster is refused)."""
     capacity: Capacity
     isolation: str
@@ -77,7 +78,7 @@ class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
 class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
     """Renewal `number` (monotonic per agent process) with usage: allocation → (cpu_ns, memory_bytes, pids)."""
 
-    number: int
+    number: Serial
     usage: dict[str, tuple[int, int, int]]
     node_usage: tuple[int, int]
     """(cpu_ns, memory_bytes) of all workloads of the node."""
@@ -152,7 +153,7 @@ class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
     number: int
     known_index: int
     reports: tuple[AllocationStatus, ...]
-    unknown: tuple[tuple[str, int], ...]
+    unknown: tuple[tuple[Identity, Epoch], ...]
 
 
 class StatusCommitted(Struct, frozen=True, gc=False, array_like=True, tag=8):
@@ -221,9 +222,9 @@ SessionMessage = (
 class Frame(Struct, frozen=True, gc=False, array_like=True):
     """One WebSocket binary message: trace id, Lamport clock, hybrid logical clock, message."""
 
-    m: str
-    lc: int
-    hlc: int
+    m: ShortText
+    lc: LogicalClock
+    hlc: LogicalClock
     body: SessionMessage
 
 

@@ -8,17 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from raft.messages import UNREADABLE
 from scheduler import commands
-from scheduler.errors import NotUpgraded
+from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 
 SILENT = 6
 """What programs know that do not say it."""
-_ENVELOPE = 0x92
-"""First byte of an encoded `commands.Envelope`; its version follows, in one byte."""
 
 
 class Agreement:
-    """The door of a leader's log.
+    """Validate every proposal, local or forwarded, before the leader appends it.
 
     Only replicas that are linked to it count: nothing is committed without a majority, and who is away may come back
     with another program.  If not, it stops over what it does not know, and loses nothing.
@@ -26,7 +25,8 @@ class Agreement:
     Args:
         node: this replica's id.
         others: the newest version that each other replica knows that is linked to this one; 0: it does not say.
-        version, rules: `commands.VERSION` and `commands.RULES`.
+        rules: `commands.RULES`.
+        check: raises a `SkerryError` to reject a well-formed command.
     """
 
     def __init__(
@@ -34,27 +34,42 @@ class Agreement:
         node: str,
         others: Callable[[], Mapping[str, int]],
         *,
-        version: int = commands.VERSION,
         rules: int = commands.RULES,
+        check: Callable[[commands.Command], None] = lambda _: None,
     ) -> None:
         self._node = node
         self._others = others
-        self._version = version
+        self._check = check
         self._rules = rules
 
     def admitted(self, data: bytes) -> bytes:
-        """An encoded command as the log may have it, of the newest rules that all know.
+        """Decode a proposal fully and encode it again, with the newest rules that all replicas know.
+
+        Encoding it again keeps bytes that the decoder skipped, such as unknown fields, out of the log.
 
         Raises:
+            BadCommand: it is not a valid command.
             NotUpgraded: a replica would stop over it.
         """
-        if len(data) < 2 or data[0] != _ENVELOPE or self._rules <= data[1] <= min(SILENT, self._version):
-            return data
-        known = {self._node: self._version, **{node: told or SILENT for node, told in self._others().items()}}
-        if behind := sorted(node for node, version in known.items() if version < data[1]):
-            raise NotUpgraded(
-                f"{', '.join(behind)} would not understand this: a replica of an older program stops over it",
-                hint="upgrade all replicas first; `skerry status` shows what each one runs",
-            )
-        stamp = max(data[1], min(self._rules, *known.values()))
-        return bytes((_ENVELOPE, stamp)) + data[2:]
+        try:
+            envelope = commands.opened(data)
+        except CommandTooNew:
+            raise _not_upgraded([self._node]) from None
+        except UNREADABLE as error:
+            raise BadCommand.because(error) from None
+        command = envelope.command
+        if isinstance(command, commands.SubmitJob | commands.Once) and len(data) > commands.COMMAND_BYTES_MAX:
+            raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
+        version = max(envelope.version, commands.version_of(command))
+        known = {node: told or SILENT for node, told in self._others().items()}
+        if behind := sorted(node for node, newest in known.items() if newest < version):
+            raise _not_upgraded(behind)
+        self._check(command)
+        return commands.encode(command, max(version, min([self._rules, *known.values()])))
+
+
+def _not_upgraded(replicas: list[str]) -> NotUpgraded:
+    return NotUpgraded(
+        f"{', '.join(replicas)} would not understand this: a replica of an older program stops over it",
+        hint="upgrade all replicas first; `skerry status` shows what each one runs",
+    )

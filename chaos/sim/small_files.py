@@ -41,6 +41,10 @@ class DiskHome:
         self._disk = disk
         disk.lock()
 
+    def location(self) -> str:
+        """See `HomeFiles.location`."""
+        return self._disk.inode()
+
     def read(self) -> bytes | None:
         """See `HomeFiles.read`."""
         return read_file(self._disk, self.NAME)

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from cluster.http import Call
 from scheduler.api.services import WRITE_S, Services
-from scheduler.commands import LOCK_PATTERN, Serial, TtlMs
+from scheduler.commands import LOCK_PATTERN, Identity, Serial, TtlMs
 from scheduler.errors import LockNameError
 from scheduler.state.locks import LockRow
 
@@ -29,7 +29,7 @@ class OpenCall(Struct, forbid_unknown_fields=True):
 class AcquireCall(Struct, forbid_unknown_fields=True):
     """Whose lock it shall be; `serial` numbers the session's requests upwards, and makes asking again safe."""
 
-    session: str
+    session: Identity
     serial: Serial
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
     """How long this call may wait; 0 = refuse at once what another session holds."""
@@ -38,7 +38,7 @@ class AcquireCall(Struct, forbid_unknown_fields=True):
 class ReleaseCall(Struct, forbid_unknown_fields=True):
     """Whose lock it is."""
 
-    session: str
+    session: Identity
     serial: Serial
 
 

@@ -38,7 +38,7 @@ SCHEDULER_STATUSES: dict[str, int] = {
     "session-undecided": 503,
     "node-unreachable": 503,
     "not-ready": 503,
-    "bad-command": 500,
+    "bad-command": 400,
     "no-such-member": 404,
     "member-exists": 409,
     "too-many-members": 409,

@@ -16,6 +16,8 @@ from scheduler.state.results import Change, StatusResult, StopsResult
 
 RUNNING = "running"
 EXITED = "exited"
+STOP_RECORDS_MAX = 4096
+"""Stop records for unknown workloads per node. The agent reports the rest again until they get one."""
 CGROUP_MAX = 1024
 DETAIL_MAX = 1024
 """Characters of a node's words that are kept."""
@@ -95,13 +97,17 @@ def stop_unknown(books: Books, index: int, command: StopUnknown) -> StopsResult:
         )
     written: list[tuple[str, int]] = []
     strangers: list[tuple[str, int]] = []
+    recorded = books.nodes.stops.of(slot)
     for allocation, epoch in command.allocations:
         row = books.find(allocation, epoch)
         if books.is_live(row) and books.attempts.node[row] == slot:
             if books.attempts.standing(row) is AllocationState.STOPPING:
                 written.append((allocation, epoch))
             continue
-        strangers.append((allocation, epoch))
+        if (allocation, epoch) not in recorded:
+            if len(recorded) + len(strangers) >= STOP_RECORDS_MAX:
+                continue
+            strangers.append((allocation, epoch))
         written.append((allocation, epoch))
     if strangers:
         books.nodes.stops.add(slot, strangers, index)

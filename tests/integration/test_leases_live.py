@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Callable
@@ -188,6 +189,43 @@ async def _until_freed(field: Field, node: str) -> None:
         return [row["id"].rpartition(".")[0] for row in found["allocations"]] == ["default/loose"]
 
     await field.cluster.until(probe, WAIT_S)
+
+
+async def test_copied_agent_directory_is_rejected_with_an_alert_but_a_restart_is_not(tmp_path, other_cgroups):
+    async with ReplicaCluster(tmp_path, 1) as cluster:
+        await cluster.start()
+        await cluster.formed(WAIT_S)
+        field, replicas = Field(tmp_path, cluster), [f"127.0.0.1:{cluster.link_ports['n1']}"]
+        (tmp_path / "clone").mkdir()
+        original = AgentProcess(tmp_path / "a", NODES[0], "test", replicas, token=cluster.link_token)
+        clone = AgentProcess(tmp_path / "clone/a", NODES[0], "test", replicas, token=cluster.link_token, cgroups="none")
+
+        async def alerted() -> bool:
+            return "duplicate agent" in str((await cluster.call("GET", "/v1/status", via="n1"))["alerts"])
+
+        async def reconnected() -> bool:
+            return original.log.count("session opened") > sessions
+
+        try:
+            original.start()
+            await cluster.submit("single", via="n1", command=["/bin/sleep", "600"], on_disconnect="stop")
+            [before] = await field.until("single", lambda rows: rows and rows[0]["state"] == "running")
+            index = (await cluster.call("GET", "/v1/locks", via="n1"))["index"]
+            shutil.copytree(original.directory, clone.directory, ignore=shutil.ignore_patterns("*.sock"))
+            clone.start()
+            await cluster.until(alerted, WAIT_S)
+
+            await original.end(signal.SIGKILL)
+            assert (await cluster.call("GET", "/v1/locks", via="n1"))["index"] == index
+            sessions = original.log.count("session opened")
+            original.start()
+            await cluster.until(reconnected, WAIT_S)
+            assert "node-in-use" not in original.log
+            assert "session opened" not in clone.log
+            assert [(row["state"], row["pid"]) for row in await field.job("single")] == [("running", before["pid"])]
+        finally:
+            await clone.clean_up()
+            await original.clean_up()
 
 
 async def test_a_second_agent_of_a_node_from_another_directory_is_refused_while_the_first_lives(field):

@@ -9,6 +9,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from scheduler.session import Frame, Heartbeat, encode_frame
 from tests.support.agents import FakeAgent, Refused
 from tests.support.replicas import Answered, ReplicaCluster
 
@@ -42,6 +43,18 @@ async def join(cluster: ReplicaCluster, agent: FakeAgent, replica: str) -> None:
 def only(agent: FakeAgent) -> tuple[str, int]:
     assert len(agent.desired) == 1
     return next(iter(agent.desired))
+
+
+async def test_huge_logical_clock_does_not_cut_off_the_replica(
+    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
+) -> None:
+    agent = agents["a1"]
+    await join(cluster, agent, "n2")
+    for clock in ((1 << 62) - 1, 1 << 62):
+        await agent.send_raw(encode_frame(Frame("m", clock, clock, Heartbeat(1, {}, (0, 0)))))
+        await cluster.submit(f"after-{clock}", via="n2")
+        await cluster.whole()
+    assert not any("broke the protocol" in replica.said() for replica in cluster.replicas.values())
 
 
 async def test_placed_running_exited_and_started_again(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:

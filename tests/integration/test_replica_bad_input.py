@@ -18,7 +18,13 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from cluster.dice import SystemDice
+from raft.disk import RealDisk
+from raft.messages import COMMAND
 from raft.store.identity import IDENTITY_NAME
+from raft.store.log_store import LogStore
+from scheduler import commands
+from tests.support.agents import FakeAgent, Refused
 from tests.support.replicas import PROGRAM, ROOT, Answered, ReplicaCluster, ReplicaProcess
 
 WRONG_JOBS: list[dict[str, Any]] = [
@@ -211,6 +217,28 @@ async def test_random_calls_are_never_answered_with_an_internal_error(shared: Re
         async with shared.http.request(method, shared.url("n1") + path, json=body, headers=headers) as response:
             assert response.status < 500, f"{method} {path} {json.dumps(body)[:500]}: {await response.text()}"
     await shared.submit("still-here", via="n1", request_id=f"r-{time.monotonic_ns()}")
+
+
+async def test_invalid_requests_and_registrations_are_not_appended(alone: ReplicaCluster) -> None:
+    await alone.submit("before", via="n1")
+    requests: list[tuple[str, Any]] = [
+        ("/v1/locks/x/acquire", {"session": "", "serial": 1}),
+        ("/v1/locks/x/release", {"session": "s" * 300, "serial": 1}),
+        (f"/v1/sessions/{'s' * 300}/close", None),
+    ]
+    for path, body in requests:
+        refused = await problem(alone, "POST", path, body)
+        assert (refused.status, refused.outcome) == (400, "not-done"), path
+    for hello in ({"incarnation": ""}, {"boot_id": "b" * 300}, {"address": "x" * 100_000}):
+        agent = FakeAgent("a1")
+        with pytest.raises(Refused, match="bad-command"):
+            await agent.connect(alone.link_ports["n1"], alone.link_token, **hello)
+        await agent.close()
+    await alone.replicas["n1"].stop()
+    store = LogStore.open(RealDisk(alone.directory / "n1"), node_id="n1", cluster_name="test", dice=SystemDice())
+    logged = [entry.data for entry in store.recovered.entries if entry.kind == COMMAND]
+    store.close()
+    assert commands.SubmitJob in [type(commands.decode(data)) for data in logged]
 
 
 async def failed_start(replica: ReplicaProcess, code: str, *words: str) -> None:

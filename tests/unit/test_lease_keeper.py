@@ -11,9 +11,11 @@ import pytest
 
 from raft.errors import NotLeader, OutcomeUnknown, SkerryError
 from scheduler import commands
+from scheduler.errors import NodeInUse
 from scheduler.flapping import FLAPPING, LOSSES, WINDOW_NS, Flaps
 from scheduler.lease_keeper import LeaseKeeper
 from scheduler.leases import MS_NS, Rules
+from scheduler.model import Capacity
 from scheduler.renewals import Grant, Renewal, Renewals, RenewCall
 from tests.support.scheduler_world import World, job
 
@@ -127,6 +129,38 @@ async def test_a_registered_node_is_granted_the_lease_of_its_registration() -> N
     entry = bench.world.state.registration("a1")
     assert entry is not None
     assert grant.registration == entry.registered_index
+
+
+def second_agent(boot: str = "b1", installation: str = "first") -> commands.RegisterNode:
+    return commands.RegisterNode("a1", "i2", boot, Capacity(1, 1, 1), "full", "", "", 1, installation=installation)
+
+
+@pytest.mark.parametrize("clone", [second_agent(boot="b2"), second_agent(installation="copy")])
+async def test_clone_is_rejected_with_an_alert_while_the_original_renews(clone: commands.RegisterNode) -> None:
+    bench = Bench()
+    bench.world.register("a1", installation="first")
+    async with bench.reign():
+        for _ in range(10):
+            await bench.renew()
+            bench.pass_ms(40)
+            with pytest.raises(NodeInUse):
+                bench.keeper.check_registration(clone)
+        assert len(bench.keeper.duplicate_alerts()) == 1
+        bench.pass_ms(15_000)
+        assert not bench.keeper.duplicate_alerts()
+
+
+async def test_restart_is_admitted_at_once_and_reboot_after_half_a_lease_without_an_alert() -> None:
+    bench = Bench("a1")
+    async with bench.reign():
+        await bench.renew()
+        bench.keeper.check_registration(second_agent())
+        bench.pass_ms(49)
+        with pytest.raises(NodeInUse):
+            bench.keeper.check_registration(second_agent(boot="b2"))
+        assert not bench.keeper.duplicate_alerts()
+        bench.pass_ms(1)
+        bench.keeper.check_registration(second_agent(boot="b2"))
 
 
 async def test_who_does_not_reign_grants_nothing() -> None:

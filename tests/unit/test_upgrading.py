@@ -5,25 +5,24 @@ from __future__ import annotations
 import pytest
 
 from scheduler.commands import VERSION, SetNodeState, encode, opened
-from scheduler.errors import NotUpgraded
+from scheduler.errors import BadCommand, NotUpgraded
 from scheduler.state import State
 from scheduler.upgrading import SILENT, Agreement
 
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
-NEWER = b"\x92" + bytes([VERSION + 1]) + CORDON[2:]
+NEWER = b"\x92" + bytes([VERSION]) + CORDON[2:]
 
 
 def agreement(rules: int = 1, **others: int) -> Agreement:
-    """That of n1, whose program is one version newer than this one."""
-    return Agreement("n1", lambda: others, version=VERSION + 1, rules=rules)
+    return Agreement("n1", lambda: others, rules=rules)
 
 
 def test_what_all_replicas_know_is_written_as_it_is() -> None:
     assert agreement(n2=VERSION, n3=0).admitted(CORDON) == CORDON
-    assert agreement(n2=VERSION + 1, n3=VERSION + 1).admitted(NEWER) == NEWER
+    assert agreement(n2=VERSION, n3=VERSION + 1).admitted(NEWER) == NEWER
 
 
-@pytest.mark.parametrize("old", [0, SILENT, VERSION])
+@pytest.mark.parametrize("old", [0, SILENT, VERSION - 1])
 def test_what_some_replica_would_stop_over_is_refused_and_its_name_told(old: int) -> None:
     with pytest.raises(NotUpgraded, match=r"^n3 would"):
         agreement(n2=VERSION + 1, n3=old).admitted(NEWER)
@@ -31,12 +30,12 @@ def test_what_some_replica_would_stop_over_is_refused_and_its_name_told(old: int
 
 def test_an_older_leader_refuses_what_a_newer_follower_hands_on() -> None:
     with pytest.raises(NotUpgraded, match=r"^n1 would"):
-        Agreement("n1", lambda: {"n2": VERSION + 1}).admitted(NEWER)
+        Agreement("n1", lambda: {"n2": VERSION + 1}).admitted(bytes([0x92, VERSION + 1]) + CORDON[2:])
 
 
 def test_new_rules_hold_for_all_replicas_from_the_same_entry_on() -> None:
-    new = VERSION + 1
-    assert agreement(new, n2=new, n3=VERSION).admitted(CORDON)[1] == VERSION
+    new = VERSION
+    assert agreement(new, n2=new, n3=new - 1).admitted(CORDON)[1] == new - 1
     assert agreement(new, n2=new, n3=new).admitted(CORDON) == NEWER
     assert agreement(new, n2=new).admitted(CORDON) == NEWER, "who is away does not count"
 
@@ -48,6 +47,24 @@ def test_apply_knows_by_which_rules_an_entry_was_written() -> None:
         assert state.books.rules == version == opened(b"\x92" + bytes([version]) + CORDON[2:]).version
 
 
-def test_what_is_no_command_is_left_to_apply_to_refuse() -> None:
-    for data in (b"", b"\x92", b"x" * 100, b"\xc1\xff\xff"):
-        assert agreement(7, n2=0).admitted(data) == data
+@pytest.mark.parametrize("data", [b"", b"\x92", b"x" * 100, b"\xc1\xff", b"\x92\x07\xc0", CORDON[:-1], CORDON + b"\0"])
+def test_malformed_proposal_is_rejected(data: bytes) -> None:
+    with pytest.raises(BadCommand):
+        agreement(7, n2=0).admitted(data)
+
+
+@pytest.mark.parametrize("header", ["dc000263", "dd0000000263", "92cc63", "92d10063", "9363"])
+@pytest.mark.parametrize("body", [b"\xc0", CORDON[2:], CORDON[2:] + b"\xc0"])
+def test_unknown_version_is_rejected_in_every_encoding(header: str, body: bytes) -> None:
+    with pytest.raises((BadCommand, NotUpgraded)):
+        agreement().admitted(bytes.fromhex(header) + body)
+
+
+def test_only_the_canonical_encoding_is_appended() -> None:
+    assert agreement().admitted(bytes.fromhex("dc0003cc01") + CORDON[2:] + b"\x91\x91\xc0") == CORDON
+
+
+@pytest.mark.parametrize("command", [SetNodeState("a1", "ready", 1 << 64), SetNodeState("\udcff", "ready", 1)])
+def test_command_that_cannot_be_encoded_is_rejected(command: SetNodeState) -> None:
+    with pytest.raises(BadCommand):
+        encode(command)
