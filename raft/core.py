@@ -16,7 +16,6 @@ from raft.configuration import Standing, standing
 from raft.digests import Digests
 from raft.effects import Effect, Role
 from raft.election import Elections
-from raft.errors import ProtocolViolation
 from raft.events import (
     ApplyDone,
     ChangeMembers,
@@ -261,8 +260,11 @@ class Core:
         configuration names.
         """
         state = self._state
-        if message.term > state.term + TERM_STEP_MAX and state.configuration is not None:
-            raise ProtocolViolation(f"term {message.term} is implausibly far ahead of {state.term}")
+        if message.term > state.term + TERM_STEP_MAX:
+            # Drop the message but move towards its term, so that a replica that really is ahead is not cut off.
+            if type(message) is not VoteRequest and sender in state.peers:
+                state.become(Role.FOLLOWER, None, f"{sender} is in a far newer term", term=state.term + TERM_STEP_MAX)
+            return
         if type(message) is VoteRequest:
             if state.configuration is None:
                 return  # an empty replica takes no part in votes (see `founding`)

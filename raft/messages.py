@@ -26,7 +26,7 @@ Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{1,16}:[0-9a-f]{1,64}$")]
 """How it was worked out, a colon, and the digest; those worked out in different ways are not compared."""
 
 TERM_STEP_MAX = 1 << 24
-"""How far a message's term may be ahead of the receiver's: a month of uninterrupted failed elections.
+"""How far one message can raise the receiver's term: a month of uninterrupted failed elections.
 
 Without a limit, one message could raise the term to its maximum, and no later election could be decoded.
 """

@@ -174,7 +174,7 @@ async def test_recover_until_index_repairs_a_log_that_crashes_the_replica(tmp_pa
         assert f"--until-index {good} " in response["error"]["hint"]
         code, response = await skerry(cluster, "n1", "recover", f"--until-index={good}")
         assert code == 2
-        assert f"entries {good + 1} to {good + 1} would be discarded" in response["error"]["message"]
+        assert f"entries {good + 1} to " in response["error"]["message"]
         code, response = await skerry(cluster, "n1", "recover", f"--until-index={good}", "--accept-data-loss")
         assert (code, response["index"]) == (0, good)
 

@@ -13,6 +13,9 @@ import pytest
 from failovers import Trio, failovers
 from sim_cluster import quiet
 
+from raft.errors import SkerryError
+from scheduler.forwarding import PROPOSE, ProposeCall, encode_call
+
 ELECTED_MS = 300
 ROUND_TRIPS = 3
 
@@ -48,3 +51,27 @@ def test_a_cluster_that_has_measured_nothing_forms_on_a_link_slower_than_its_tim
         assert len(trio.led) == 1
         assert trio.led[0][0] < 4_000_000_000
         assert trio.live["n1"].driver.core.term <= 3
+
+
+def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
+    trio, codes = Trio(1, seed=1), list[str]()
+
+    async def forward(_: object) -> None:
+        leader = trio.led[-1][1]
+        follower = next(replica for name, replica in trio.live.items() if name != leader)
+        for data in ("dc000263c0", "9207c0", ""):
+            try:
+                await follower.proposals.ask(leader, PROPOSE, encode_call(ProposeCall(bytes.fromhex(data), 1000)), 1)
+            except SkerryError as error:
+                codes.append(error.code)
+
+    with trio.world:
+        trio.start()
+        trio.world.run_for(3)
+        trio.world.hosts["n1"].spawn("sender", forward)
+        trio.world.run_for(1)
+        trio.writing = True
+        trio.world.run_for(0.5)
+        assert codes == ["not-upgraded", "bad-command", "bad-command"]
+        assert trio.acknowledged
+        assert len(trio.led) == 1

@@ -3,9 +3,8 @@ from __future__ import annotations
 import pytest
 
 from raft.effects import Persist, RoleChanged, Send, VoteCast
-from raft.errors import ProtocolViolation
 from raft.events import PeerGone, Tick
-from raft.messages import NOOP, Append, AppendReply, HardState, VoteReply, VoteRequest
+from raft.messages import NOOP, TERM_STEP_MAX, Append, AppendReply, HardState, VoteReply, VoteRequest
 from tests.support.raft_table import T, Table
 
 
@@ -56,11 +55,16 @@ def test_vote_overtaken_by_a_newer_term_is_traced_when_its_response_is_sent(vote
     assert len(granted) == 1 + votes_again
 
 
-def test_implausible_term_is_rejected() -> None:
-    table = Table()
-    with pytest.raises(ProtocolViolation, match="implausibl"):
-        table.receive("n2", "n1", VoteRequest((1 << 62) - 1, 1, 1, False, False))
-    assert table.cores["n1"].term == 1
+def test_implausible_terms_neither_exhaust_the_range_nor_cut_off_the_receiver() -> None:
+    table, last = Table(), (1 << 62) - 1
+    for message in (VoteRequest(last, 1, 1, False, False), *[VoteReply(last, granted=False, pre=False)] * 3):
+        table.receive("n2", "n1", message)
+    assert table.cores["n1"].term == 1 + 3 * TERM_STEP_MAX
+    for _ in range(4):
+        table.now += 2 * T
+        table.tick("n2")
+        table.settle(("n1", "n2"))
+    assert table.cores["n1"].leader == "n2"
 
 
 def test_a_vote_survives_a_restart() -> None:
