@@ -6,6 +6,7 @@ import pytest
 
 from chaos.scenario.measures import metrics, sometimes
 from chaos.trace.checkers.base import RuleChecker
+from chaos.trace.checkers.elections import TermsRise
 from chaos.trace.checkers.fencing import Fencing
 from chaos.trace.checkers.placements import capacity, one_bind_per_attempt
 from chaos.trace.checkers.processes import freed_by_exit
@@ -282,6 +283,15 @@ def told(at_ms: int, node: str, inc: str, kind: str, /, **fields: object) -> Eve
 
 def ran(at_ms: int, do: str, node: str = "a1", epoch: int = 4) -> Event:
     return told(at_ms, node, "box", "run", do=do, allocation="default/j.0", epoch=epoch, on_disconnect="stop")
+
+
+@pytest.mark.parametrize("first", ["role", "vote"])
+@pytest.mark.parametrize("second", ["role", "vote"])
+def test_only_a_vote_may_be_traced_after_a_role_in_a_newer_term(first: str, second: str) -> None:
+    events = [
+        told(at, "n1", "r", kind, term=term) for at, kind, term in ((1, "vote", 3), (2, first, 5), (3, second, 4))
+    ]
+    assert RuleChecker(TermsRise)(Trace(events)).ok is ((first, second) == ("role", "vote"))
 
 
 def registered(at_ms: int, replica: str, index: int, installation: str) -> Event:

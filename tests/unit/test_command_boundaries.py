@@ -95,6 +95,7 @@ def cluster() -> tuple[World, list[c.Command]]:
         c.RemovePool("default", now),
         c.StartRuns((c.Run("default/cron", 1, now),), now),
         c.Reserve(now),
+        c.QuarantineJob("default/web", 1, "bug", now),
         c.SetProfile("default", "binpack", now),
     ]
 

@@ -213,18 +213,19 @@ class TermsRise(Rule):
 
     def on_role(self, event: Event) -> None:
         """A role in a term."""
-        self._take(event)
+        self._take(event, self._last.get((event.n, event.inc)))
+        self._last[event.n, event.inc] = event
 
     def on_vote(self, event: Event) -> None:
-        """A vote in a term."""
-        self._take(event)
+        """Compare with earlier votes only: a vote is traced once durable, possibly after a newer term began."""
+        self._take(event, None)
         holder = self._rosters.holder(event)
         if holder not in self._voted or event.number("term") > self._voted[holder].number("term"):
             self._voted[holder] = event
 
-    def _take(self, event: Event) -> None:
+    def _take(self, event: Event, last_role: Event | None) -> None:
         term = event.number("term")
-        for before in (self._last.get((event.n, event.inc)), self._voted.get(self._rosters.holder(event))):
+        for before in (last_role, self._voted.get(self._rosters.holder(event))):
             if before is None:
                 continue
             self.verdict.checked += 1
@@ -232,7 +233,6 @@ class TermsRise(Rule):
                 self.verdict.violated(
                     f"the term of {event.n} fell from {before.number('term')} to {term}", before, event
                 )
-        self._last[event.n, event.inc] = event
 
 
 class ElectedByQuorum(Rule):
