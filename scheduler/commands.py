@@ -398,6 +398,8 @@ class Run(Struct, frozen=True, gc=False, array_like=True):
     job: str
     version: int
     due_ms: TimeMs
+    rewind: bool = False
+    """The clock was set back: start nothing, and continue the schedule from `due_ms`."""
 
 
 class StartRuns(Struct, frozen=True, gc=False, array_like=True, tag=46):

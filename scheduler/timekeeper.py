@@ -3,7 +3,7 @@
 Owns: when the state is told so.  Must not know: what a schedule means (`scheduler.timetable`), or what a run is.
 
 Level-triggered: what is due follows from the applied state and the clock, so a run that came due while nobody led is
-made up for, once, by the next leader.  A clock that is wrong makes runs early or late, and never two of one.
+made up for, once, by the next leader.  If the clock is set back, schedules are rewound to it.
 """
 
 from __future__ import annotations
@@ -16,21 +16,25 @@ from typing import Any, NamedTuple
 from scheduler.commands import Run, StartRuns
 from scheduler.housekeeping import Housekeeper
 from scheduler.state.jobs import JobRecord
+from scheduler.state.runs import must_rewind
 from scheduler.timetable import last_ms, next_ms
 
 IDLE_S = 30.0
-"""Look again after this long: the wall clock may have been set."""
+CLOCK_CHECK_S = 1.0
+"""Longest sleep while any job has a schedule: the wall clock may be stepped."""
 RETRY_S = 0.1
 AT_ONCE = 64
 """Jobs whose times are worked out, or whose runs are started, at a time: a few milliseconds."""
 
 
 class _Next(NamedTuple):
-    """When a job runs next, and of which version and after which moment that was worked out."""
+    """When a job runs next, and after which moment that was worked out."""
 
     at_ms: float
-    version: int
     since_ms: int
+
+    def is_due(self, now_ms: int) -> bool:
+        return self.at_ms <= now_ms or must_rewind(self.since_ms, now_ms)
 
 
 class Timekeeper(Housekeeper):
@@ -55,11 +59,26 @@ class Timekeeper(Housekeeper):
             await self._take_in()
             now_ms = self._wall_ms()
             if due := self._due(now_ms):
-                await self._propose(StartRuns(due, now_ms), "runs were not started")
+                if await self._propose(StartRuns(due, now_ms), "runs were not started") is not None:
+                    self._skip_ignored(due, now_ms)
                 await asyncio.sleep(RETRY_S)
             else:
                 soonest_ms = min((comes.at_ms for comes in self._next.values()), default=inf)
-                await self._woken.wait(max(0.001, min(IDLE_S, (soonest_ms - now_ms) / 1000)))
+                idle_s = CLOCK_CHECK_S if self._next else IDLE_S
+                await self._woken.wait(max(0.001, min(idle_s, (soonest_ms - now_ms) / 1000)))
+
+    def _skip_ignored(self, committed: tuple[Run, ...], now_ms: int) -> None:
+        """Wait for the next scheduled time of every job that the command left unchanged, instead of retrying."""
+        jobs = self._state.books.jobs
+        for run in committed:
+            if (job := jobs.get(run.job)) is not None and jobs.timed.get(job.number, inf) <= self._seen:
+                self._log.warning("scheduled run had no effect", job=run.job, due_ms=run.due_ms)
+                self._schedule(job, now_ms)
+
+    def _schedule(self, job: JobRecord, since_ms: int) -> None:
+        with self._state.books.jobs.guard(job, "evaluating its schedule"):
+            at_ms = next_ms(job.spec.timetable, since_ms)
+        self._next[job.number] = _Next(inf if at_ms is None else at_ms, since_ms)
 
     async def _take_in(self) -> None:
         """Work out anew when those run next that were changed; there may be thousands when a reign begins."""
@@ -71,27 +90,32 @@ class Timekeeper(Housekeeper):
                 await asyncio.sleep(0)
             if number in jobs.timed:
                 job = jobs.by_number[number]
-                with jobs.guard(job, "evaluating its schedule"):
-                    at_ms = next_ms(job.spec.timetable, _since_ms(job))
-                self._next[number] = _Next(inf if at_ms is None else at_ms, job.version, _since_ms(job))
+                self._schedule(job, job.standing.cursor_ms)
         if len(self._next) > 2 * len(jobs.timed) + AT_ONCE:
             self._next = {number: comes for number, comes in self._next.items() if number in jobs.timed}
 
     def _due(self, now_ms: int) -> tuple[Run, ...]:
         """What is due, as far as one command goes."""
         jobs, due = self._state.books.jobs, list[Run]()
-        for number in [number for number, comes in self._next.items() if comes.at_ms <= now_ms]:
+        for number in [number for number, comes in self._next.items() if comes.is_due(now_ms)]:
             job, comes = jobs.by_number.get(number), self._next[number]
             if job is None or number not in jobs.timed:
                 del self._next[number]
-            elif (job.version, _since_ms(job)) == comes[1:]:  # else it was changed again by now
-                with jobs.guard(job, "evaluating its schedule"):
-                    due.append(Run(job.id, job.version, last_ms(job.spec.timetable, now_ms) or int(comes.at_ms)))
+            elif jobs.timed[number] <= self._seen:  # else it was changed again by now
+                if must_rewind(comes.since_ms, now_ms):
+                    due.append(Run(job.id, job.version, now_ms, rewind=True))
+                else:
+                    with jobs.guard(job, "evaluating its schedule"):
+                        due.append(Run(job.id, job.version, last_ms(job.spec.timetable, now_ms) or int(comes.at_ms)))
                 if len(due) == AT_ONCE:
                     break
         return tuple(due)
 
 
-def _since_ms(job: JobRecord) -> int:
-    """After that its next run comes."""
-    return max(job.standing.run_ms, job.standing.time_ms)
+def next_run_ms(job: JobRecord, now_ms: int) -> int | None:
+    """Return the next time after `now_ms` at which a scheduled job will run."""
+    cursor_ms = job.standing.cursor_ms
+    at_ms = next_ms(job.spec.timetable, now_ms if must_rewind(cursor_ms, now_ms) else max(cursor_ms, now_ms))
+    while at_ms is not None and at_ms in job.standing.recent_runs_ms:
+        at_ms = next_ms(job.spec.timetable, at_ms)
+    return at_ms

@@ -3,12 +3,15 @@
 Owns: checking a job file's schedule, and the moments that it means.
 Must not know: jobs that run already, or what time it is now except when told.
 
-cronsim reads the expression, and treats the hours that a change of clocks skips or repeats as Debian's cron does:
-what is due in an hour that is skipped runs right after it, and nothing runs twice.
+Daylight saving time follows Debian's cron(8). A schedule with a fixed hour and minute runs once: right after a skipped
+interval, or in the first pass of a repeated one. A schedule whose hour or minute starts with ``*`` runs whenever the
+local time matches. cronsim only sees naive times, because its own zone handling assumes shifts of a whole hour.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -21,6 +24,8 @@ from scheduler.model import ONCE, Timetable
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND: Final = timedelta(seconds=1)
+_DAY_S: Final = 86_400
+"""A UTC offset changes by at most this much, and at most once in this time."""
 FORM: Final = 'write minute, hour, day, month and weekday, such as "30 2 * * *" or "*/5 * * * *"'
 _SHORT: Final = {
     "@hourly": "0 * * * *",
@@ -80,21 +85,63 @@ def _check(timetable: Timetable) -> None:
 
 def next_ms(timetable: Timetable, after_ms: int) -> int | None:
     """The first moment after `after_ms`, both in Unix milliseconds; None when there is none."""
-    return _milliseconds(CronSim(timetable.schedule, _local(timetable, after_ms)))
+    try:
+        return 1000 * _first_s(timetable.schedule, _zone(timetable.zone), after_ms // 1000 + 1)
+    except (StopIteration, OverflowError):  # no match in 50 years, or past the year 9999
+        return None
 
 
 def last_ms(timetable: Timetable, until_ms: int) -> int | None:
-    """The last moment up to `until_ms`."""
-    return _milliseconds(CronSim(timetable.schedule, _local(timetable, until_ms) + _SECOND, reverse=True))
+    """Return the last scheduled time up to `until_ms`. Searches with `next_ms`, so the two always agree."""
+
+    def first_after(after_ms: int) -> int | None:
+        found_ms = next_ms(timetable, after_ms)
+        return found_ms if found_ms is not None and found_ms <= until_ms else None
+
+    span_ms = 1000
+    while (low_ms := first_after(max(0, until_ms - span_ms))) is None:
+        if span_ms >= until_ms:
+            return None
+        span_ms *= 16
+    high_ms = until_ms
+    while (later_ms := first_after(low_ms)) is not None:
+        middle_ms = (later_ms + high_ms) // 2
+        beyond_ms = first_after(middle_ms)
+        low_ms, high_ms = (later_ms, middle_ms) if beyond_ms is None else (beyond_ms, high_ms)
+    return low_ms
 
 
-def _milliseconds(moments: CronSim) -> int | None:
-    moment = next(moments, None)
-    return None if moment is None else (moment - _EPOCH) // timedelta(milliseconds=1)
+def _first_s(schedule: str, zone: tzinfo, start_s: int) -> int:
+    """Return the first scheduled Unix second from `start_s` on, searching one period of constant offset at a time."""
+
+    def local(time_s: int) -> datetime:
+        return (_EPOCH + time_s * _SECOND).astimezone(zone)
+
+    def offset_s(time_s: int) -> int:
+        return (local(time_s).utcoffset() or timedelta()) // _SECOND
+
+    fixed = not any(field.startswith("*") for field in schedule.split()[-5:-3])
+    naive_epoch = _EPOCH.replace(tzinfo=None)
+    while True:
+        if fixed and local(start_s).fold:
+            start_s = _change_s(lambda time_s: local(time_s).fold, start_s, start_s + _DAY_S)
+        # At a forward shift, the previous second's offset includes the skipped local times.
+        after_s = start_s - 1 + offset_s(start_s - 1 if fixed else start_s)
+        match = next(CronSim(schedule, naive_epoch + after_s * _SECOND))
+        due_s = max(start_s, (match - naive_epoch) // _SECOND - offset_s(start_s))
+        horizon_s = min(due_s, start_s + _DAY_S)
+        if offset_s(horizon_s) != offset_s(start_s):
+            start_s = _change_s(offset_s, start_s, horizon_s)
+        elif horizon_s == due_s:
+            return due_s
+        else:  # shifts that are more than a day from both ends cannot produce a match
+            start_s = max(horizon_s, due_s - _DAY_S)
 
 
-def _local(timetable: Timetable, time_ms: int) -> datetime:
-    return (_EPOCH + timedelta(seconds=time_ms // 1000)).astimezone(_zone(timetable.zone))
+def _change_s(value: Callable[[int], int], start_s: int, end_s: int) -> int:
+    """Return the second at which `value` changes, given that it changes once in ``(start_s, end_s]``."""
+    first = value(start_s)
+    return start_s + bisect_left(range(start_s, end_s), True, key=lambda time_s: value(time_s) != first)
 
 
 def _zone(name: str) -> tzinfo:

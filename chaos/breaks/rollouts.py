@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from scheduler.model import Update
 from scheduler.rollout import Fleet, Step, next_step
+from scheduler.state.books import Books
+from scheduler.state.jobs import JobRecord, Revision
 
 
 def next_step_by_the_clock(
@@ -15,3 +17,9 @@ def next_step_by_the_clock(
     """`ready-by-the-clock`: what has begun only later, by the clock that asks, does not run yet."""
     known = replace(fleet, since_ms=np.where(fleet.since_ms > now_ms, 0, fleet.since_ms))
     return next_step(update, known, began_ms=began_ms, promoted=promoted, now_ms=now_ms, needed=needed)
+
+
+def previous_revision(books: Books, job: JobRecord) -> Revision | None:
+    """`rollback-to-previous`: roll back to the previous revision, whether or not it ever worked."""
+    revisions = books.jobs.revisions.get(job.number)
+    return revisions[-1] if revisions else None

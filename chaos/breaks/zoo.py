@@ -163,6 +163,11 @@ ALL = (
         _REPLICA, "scheduler.state.rolling", "next_step", rollouts.next_step_by_the_clock, "rollouts-gradual",
     ),
     Break(
+        "rollback-to-previous",
+        "after two bad releases in a row, the previous revision is broken too",
+        _REPLICA, "scheduler.state.rolling", "rollback_target", rollouts.previous_revision, "rollouts-gradual",
+    ),
+    Break(
         "tolerated-from-the-start",
         "how long a taint is tolerated counts from when it came; else all that has run for long has to leave at once",
         _REPLICA, "scheduler.state.evicting", "_ends", state.ends_from_the_start, "stays-as-tolerated",

@@ -32,7 +32,7 @@ from scheduler.proposals import Applied
 from scheduler.rehearsal import rehearse
 from scheduler.state.drains import staying
 from scheduler.state.views import job_summary
-from scheduler.timetable import next_ms
+from scheduler.timekeeper import next_run_ms
 
 ANY_VERSION = -1
 INLINE_MAX = 256
@@ -217,7 +217,7 @@ class Jobs:
             with state.books.jobs.guard(job, "explaining"):
                 head["rollout"] = state.rollout(key, now_ms)
                 if "schedule" in found:
-                    head["next_run_ms"] = None if job.stopped or job.quarantine else next_ms(job.spec.timetable, now_ms)
+                    head["next_run_ms"] = None if job.stopped or job.quarantine else next_run_ms(job, now_ms)
         except JobError as error:
             failure = error
         if len(held) <= INLINE_MAX:

@@ -53,6 +53,7 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
     spec: ResolvedJob
     time_ms: int
     origin: int
+    stable: bool = False
 
 
 class Standing(Struct, frozen=True, gc=False, array_like=True):
@@ -70,6 +71,12 @@ class Standing(Struct, frozen=True, gc=False, array_like=True):
     """Log index at which the last run by its timetable began; 0 = none did."""
     run_ms: int = 0
     """When that, or one that was left out since, was due."""
+    cursor_ms: int = 0
+    """The schedule has been handled up to this time."""
+    recent_runs_ms: tuple[int, ...] = ()
+    """The last few values of `run_ms`. These times do not run again if the clock is set back."""
+    stable: bool = False
+    """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):

@@ -18,10 +18,12 @@ from msgspec.structs import replace
 from scheduler.commands import PromoteJob, RollOut, Rollout
 from scheduler.differences import differences
 from scheduler.errors import JobError
+from scheduler.jobupdate import READY_S
 from scheduler.model import AT_ONCE, ONCE, ResolvedJob, job_id
 from scheduler.rollout import NOTHING, Fleet, Phase, Step, next_step
 from scheduler.state.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, UNKNOWN_CODE
 from scheduler.state.books import Books
+from scheduler.state.columns import Int64s
 from scheduler.state.jobs import JobRecord, Revision, Standing
 from scheduler.state.results import Change, JobResult, Result
 
@@ -90,20 +92,49 @@ def _with_present(books: Books, job: JobRecord) -> tuple[Revision, ...]:
     """All revisions that are known, oldest first; the last one is what the job is now."""
     before, standing = books.jobs.revisions.get(job.number) or (), job.standing
     first = max(job.shape_version, before[-1].last_version + 1 if before else 0)
-    return *before, Revision(first, job.version, job.spec, standing.time_ms, standing.origin)
+    return *before, Revision(first, job.version, job.spec, standing.time_ms, standing.origin, standing.stable)
 
 
-def keep(books: Books, job: JobRecord) -> Revision:
-    """Have the job's next version begin another revision; returns the oldest that is still kept."""
-    kept = _with_present(books, job)[-REVISIONS_KEPT:]
-    books.jobs.revisions[job.number] = kept
-    return kept[0]
+def keep(books: Books, job: JobRecord, index: int) -> None:
+    """Add the current revision to the history, and stop the attempts of revisions that drop out of it.
+
+    The newest stable revision never drops out.
+    """
+    kept = list(_with_present(books, job))
+    if len(kept) > REVISIONS_KEPT:
+        pinned = kept[0].stable and not any(revision.stable for revision in kept[1:])
+        dropped = kept.pop(1 if pinned else 0)
+        books.order_stop_rows(_rows_of(books, job, dropped), index)
+    books.jobs.revisions[job.number] = tuple(kept)
+
+
+def _rows_of(books: Books, job: JobRecord, revision: Revision) -> Int64s:
+    """Return the newest attempts of a job that belong to a revision."""
+    rows = job.newest[job.newest != NONE]
+    versions = books.attempts.version.gather(rows)
+    return rows[(revision.version <= versions) & (versions <= revision.last_version)]
+
+
+def mark_stable(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Change]:
+    """Mark a service's current revision as stable if all its allocations are ready. The caller saves the job.
+
+    Called when a rollout ends, and before a job is changed or stopped: a first revision has no rollout.
+    """
+    if job.standing.stable or job.stopped or job.spec.workload.kind != "service" or not 0 < job.replicas <= job.live:
+        return []
+    fleet, update = _fleet(books, job), job.spec.update
+    ready_ms = update.ready_ms if update.unavailable_max else READY_S * 1000
+    if fleet.old.any() or not fleet.since_ms.all() or int(fleet.since_ms.max()) + ready_ms > time_ms:
+        return []
+    job.standing = replace(job.standing, stable=True)
+    return [("roll", {"index": index, "job": job.id, "version": job.version, "phase": "stable"})]
 
 
 def _told(revision: Revision, before: Revision | None) -> dict[str, Any]:
     return {
         "version": revision.version,
         "time_ms": revision.time_ms,
+        "stable": revision.stable,
         "rolled_back_from": revision.origin or None,
         "changes": [] if before is None else differences(before.spec, revision.spec),
     }
@@ -163,15 +194,17 @@ def advance(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Chan
         return []
     if step.phase is Phase.STALLED and _may_go_back(books, job):
         return _go_back(books, job, index, time_ms)
+    marked: list[Change] = []
     if step.stop:
         books.attempts.note_cause(map(job.newest_row, step.moved), "its node was drained")
         replace_allocations(books, job, step.stop, index)
     elif step.phase is Phase.DONE and job.standing.rolls:
         job.standing = replace(job.standing, rolls=False)
+        marked = mark_stable(books, job, index, time_ms)
         books.jobs.save(job)
     else:
         return []
-    return [_event(job, index, step.phase, step)]
+    return [_event(job, index, step.phase, step), *marked]
 
 
 def replace_allocations(books: Books, job: JobRecord, ordinals: tuple[int, ...], index: int) -> None:
@@ -240,15 +273,24 @@ def revise(books: Books, job: JobRecord, spec: ResolvedJob, index: int, time_ms:
     `REVISIONS_KEPT` stay; what still runs of one that goes is stopped, since nothing could say any more what it is.
     """
     rolls = job.version > 0 and not job.stopped and bool(spec.update.unavailable_max)
-    if job.version and (shape(job.spec) != shape(spec) or job.spec.timetable != spec.timetable):
-        oldest, rows = keep(books, job), job.newest[job.newest != NONE]
-        if len(rows):
-            books.order_stop_rows(rows[books.attempts.version.gather(rows) < oldest.version], index)
+    changed = job.version > 0 and (shape(job.spec) != shape(spec) or job.spec.timetable != spec.timetable)
+    if changed:
+        keep(books, job, index)
     job.version += 1
     books.nominations.drop_all(job.number)
     job.put(spec)
     job.shape_version = job.version
-    job.standing = Standing(time_ms, origin, rolls, run_ms=job.standing.run_ms)
+    before = job.standing
+    job.standing = Standing(
+        time_ms,
+        origin,
+        rolls,
+        promoted=origin > 0,  # nobody is there to promote the canaries of an automatic rollback
+        run_ms=before.run_ms,
+        cursor_ms=0 if spec.timetable == ONCE else max(before.cursor_ms, time_ms),
+        recent_runs_ms=before.recent_runs_ms,
+        stable=before.stable and not changed,
+    )
     job.stopped = False
     _adopt(books, job)
 
@@ -289,7 +331,21 @@ def _fleet(books: Books, job: JobRecord) -> Fleet:
 
 def _may_go_back(books: Books, job: JobRecord) -> bool:
     """Once: a revision that the cluster itself went back to is not left by itself."""
-    return job.spec.update.auto_rollback and not job.standing.origin and bool(books.jobs.revisions.get(job.number))
+    return job.spec.update.auto_rollback and not job.standing.origin and rollback_target(books, job) is not None
+
+
+def rollback_target(books: Books, job: JobRecord) -> Revision | None:
+    """Return the newest stable revision that differs from the current one.
+
+    If no revision ever became stable, return the newest that still runs: it has outlasted the stalled rollout.
+    """
+    revisions = books.jobs.revisions.get(job.number) or ()
+    usable = [each for each in revisions if each.stable] or [
+        each
+        for each in revisions
+        if each.spec.workload.kind == "service" and RUNNING_CODE in books.attempts.states(_rows_of(books, job, each))
+    ]
+    return next((each for each in reversed(usable) if shape(each.spec) != shape(job.spec)), None)
 
 
 def earlier(books: Books, job: JobRecord, version: int | None) -> ResolvedJob | None:
@@ -308,9 +364,10 @@ def again(books: Books, job: JobRecord, version: int | None) -> ResolvedJob | No
 
 
 def _go_back(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Change]:
-    """The revision before becomes the next one."""
-    failed, stalled, before = job.version, job.spec, books.jobs.revisions[job.number][-1]
-    spec = earlier(books, job, before.version)
+    """Submit the `rollback_target` as the job's next version."""
+    failed, stalled, before = job.version, job.spec, rollback_target(books, job)
+    assert before is not None, "the caller checked for a target"
+    spec = again(books, job, before.version)
     assert spec is not None, "a revision that is kept can be found"
     revise(books, job, spec, index, time_ms, origin=failed)
     books.jobs.save(job)

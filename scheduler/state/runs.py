@@ -8,13 +8,27 @@ batch that runs once.  What is of an earlier run counts no more.
 
 from __future__ import annotations
 
+from itertools import chain
+from typing import Final
+
 from msgspec.structs import replace
 
 from scheduler.commands import Run, StartRuns
+from scheduler.evaluations import due_ms
+from scheduler.lifecycle import BACKOFF_MAX_MS
 from scheduler.model import ONCE
 from scheduler.state.books import Books
 from scheduler.state.jobs import JobRecord
 from scheduler.state.results import Change, Result
+
+CLOCK_SKEW_MS: Final = 60_000
+"""A schedule waits for a clock that is up to this far behind it. Beyond that, the schedule is rewound."""
+RECENT_RUNS_KEPT: Final = 4
+
+
+def must_rewind(cursor_ms: int, now_ms: int) -> bool:
+    """Return whether a schedule is further ahead of the clock than skew between replicas explains."""
+    return cursor_ms > now_ms + CLOCK_SKEW_MS
 
 
 def start_runs(books: Books, index: int, command: StartRuns) -> Result:
@@ -22,24 +36,47 @@ def start_runs(books: Books, index: int, command: StartRuns) -> Result:
     changes: list[Change] = []
     for run in command.runs:
         job = books.jobs.get(run.job)
-        if job is not None and _is_due(job, run):
-            changes.append(_start(books, job, run, index))
+        if job is None or not _is_due(job, run):
+            continue
+        job.standing = replace(job.standing, cursor_ms=run.due_ms)
+        if run.rewind or run.due_ms in job.standing.recent_runs_ms:
+            books.jobs.save(job)
+            changes.append(_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
+        else:
+            changes.append(_start(books, job, run, index, command.time_ms))
     return Result(index=index, changes=tuple(changes))
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
     waits = job.spec.timetable != ONCE and not job.stopped and not job.quarantine
-    return waits and job.version == run.version and run.due_ms > job.standing.run_ms
+    cursor_ms = job.standing.cursor_ms
+    moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
+    return waits and job.version == run.version and moves
 
 
-def _start(books: Books, job: JobRecord, run: Run, index: int) -> Change:
-    goes_on = job.live > 0 or len(job.waiting) > 0
+def _has_pending(books: Books, job: JobRecord, now_ms: int) -> bool:
+    """Return whether allocations are pending, ignoring retries that a wrong clock put off into the far future."""
+    ordinals = chain(job.waiting.ready(), job.waiting.later())
+    limit_ms = now_ms + BACKOFF_MAX_MS + CLOCK_SKEW_MS
+    return any((due_ms(job, books.attempts, ordinal) or 0) <= limit_ms for ordinal in ordinals)
+
+
+def _start(books: Books, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
+    goes_on = job.live > 0 or _has_pending(books, job, now_ms)
     leaves_out = goes_on and job.spec.timetable.overlap == "Forbid"
-    job.standing = replace(job.standing, run_ms=run.due_ms, run_index=job.standing.run_index if leaves_out else index)
+    job.standing = replace(
+        job.standing,
+        run_ms=run.due_ms,
+        recent_runs_ms=(*job.standing.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
+        run_index=job.standing.run_index if leaves_out else index,
+    )
     books.jobs.save(job)
     if not leaves_out:
         books.order_stops(job, 0, index)
         for ordinal in range(job.replicas):
             books.reconsider(job, ordinal)
-    phase = "run-left-out" if leaves_out else "run"
+    return _event(job, run, index, "run-left-out" if leaves_out else "run")
+
+
+def _event(job: JobRecord, run: Run, index: int, phase: str) -> Change:
     return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "due_ms": run.due_ms}

@@ -52,7 +52,8 @@ def submit(books: Books, index: int, command: SubmitJob) -> JobResult:
         books.jobs.set_quarantine(job, "")
         for ordinal in books.idle(job, 0, job.replicas):
             books.reconsider(job, ordinal)
-    rolled = _put(books, job, command, index, created=created)
+    rolled = [] if created else rolling.mark_stable(books, job, index, command.time_ms)
+    rolled += _put(books, job, command, index, created=created)
     return _granted(books, job, index, command, digest, outcome, rolled)
 
 
@@ -69,6 +70,7 @@ def stop(books: Books, index: int, command: StopJob) -> JobResult:
             index=index, job=name, code="no-such-job", message=f"there is no job {name}", hint="see `skerry job ls`"
         )
     outcome = "unchanged" if job.stopped else "stopped"
+    marked = rolling.mark_stable(books, job, index, command.time_ms)
     if not job.stopped:
         job.stopped = True
         if job.quarantine:
@@ -78,7 +80,7 @@ def stop(books: Books, index: int, command: StopJob) -> JobResult:
         job.waiting.clear()
         books.jobs.note_waiting(job)
         books.order_stops(job, 0, index)
-    return _granted(books, job, index, command, digest, outcome)
+    return _granted(books, job, index, command, digest, outcome, marked)
 
 
 def quarantine(books: Books, index: int, command: QuarantineJob) -> JobResult:
@@ -109,8 +111,9 @@ def _put(books: Books, job: JobRecord, command: SubmitJob, index: int, *, create
     books.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
     if same_shape:
         if job.spec.timetable != spec.timetable:
-            rolling.keep(books, job)
-            job.standing = replace(job.standing, time_ms=command.time_ms)  # what was due by it earlier was not missed
+            rolling.keep(books, job, index)
+            cursor_ms = max(job.standing.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
+            job.standing = replace(job.standing, time_ms=command.time_ms, cursor_ms=cursor_ms)
         job.version += 1
         job.put(spec)
     else:

@@ -176,8 +176,8 @@ def job_history(target: Target, name: str) -> int:
         when = _moment(revision["time_ms"])
         why = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
         changed = [change_words(change) for change in revision["changes"]]
-        rows.append([revision["version"], when, why or "; ".join(changed)])
-    print_table(("version", "since", "change"), rows)
+        rows.append([revision["version"], when, "yes" if revision["stable"] else "", why or "; ".join(changed)])
+    print_table(("version", "since", "stable", "change"), rows)
     return 0
 
 

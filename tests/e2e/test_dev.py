@@ -1,8 +1,8 @@
 from __future__ import annotations
 
+import json
 import os
 import select
-import shutil
 import signal
 import socket
 import subprocess
@@ -154,6 +154,20 @@ def test_a_cluster_goes_on_without_the_replica_that_was_removed_from_it(tmp_path
         assert {row["id"] for row in cluster.json("member", "ls")["members"]} == {"n1", "n2", "n3"}
     finally:
         cluster.json("dev", "stop")
+
+
+def test_scratch_files_are_deleted_before_their_storage_is_reused(tmp_path):
+    cluster, file = Cluster(tmp_path / "c"), tmp_path / "big.json"
+    cluster.start("--replicas", "1", "--agents", "1")
+    try:
+        whole_disk = cluster.json("node", "show", "a1")["capacity"]["storage_bytes"]
+        job = {"name": "big", "kind": "batch", "replicas": 2, "command": ["/bin/sh", "-c", ": > $TMPDIR/scratch"]}
+        file.write_text(json.dumps(job | {"resources": {"requests": {"ephemeral-storage": str(whole_disk)}}}))
+        cluster.json("run", str(file), "--wait")
+        oldest = min(cluster.directory.rglob("default_big.*@*"), key=lambda path: int(path.name.split("@")[1]))
+        assert not (oldest / "work/tmp/scratch").exists()
+    finally:
+        cluster.run("dev", "stop")
 
 
 def test_drain_without_a_destination_fails_and_names_the_job(tmp_path):

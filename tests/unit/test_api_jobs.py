@@ -99,7 +99,7 @@ def test_going_back_ends_the_canaries_of_the_revision_that_is_left() -> None:
 def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world = World("a1")
     world.submit(job(kind="batch", timetable=Timetable("* * * * *", "UTC")))
-    world.apply(StartRuns((Run("default/web", 1, 60_000),), 60_000))
+    world.apply(StartRuns((Run("default/web", 1, world.now_ms + 60_000),), 60_000))
     world.schedule()
     world.runs("default/web.0")
     call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, query=SimpleNamespace(stale=False))

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from chaos.breaks import in_force
 from scheduler import commands
 from scheduler.errors import JobFileError
 from scheduler.jobfile import resolve_object
@@ -16,6 +17,7 @@ from scheduler.state import JobResult
 from scheduler.state.rolling import REVISIONS_KEPT, due
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
+from tests.unit.test_checkers_on_state import Told
 
 ROLLING = Update(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
 WEB = "default/web"
@@ -139,6 +141,54 @@ def test_a_stalled_rollout_goes_back_by_itself_if_it_may_and_only_once() -> None
     assert (newest["rolled_back_from"], failed["version"], first["version"]) == (2, 2, 1)
     cluster.settle(broken="1", seconds=400)
     assert cluster.state.job_version(WEB) == 3, "what it went back to is not left by itself"
+
+
+def release_broken(cluster: Cluster, count: int) -> None:
+    for number in range(count):
+        cluster.submit(job(env={"V": "bad", "N": str(number)}, replicas=4, update=replace(ROLLING, auto_rollback=True)))
+        cluster.settle(broken="bad", seconds=3)
+    cluster.settle(broken="bad", seconds=100)
+
+
+@pytest.mark.parametrize("count", [2, REVISIONS_KEPT + 3])
+@pytest.mark.parametrize("good", ["1", "2"])
+def test_auto_rollback_returns_to_the_newest_stable_revision(count: int, good: str) -> None:
+    cluster = deployed()
+    cluster.submit(web(good))
+    cluster.settle(seconds=40)
+    release_broken(cluster, count)
+    assert list(cluster.versions().values()) == [good] * 4
+    assert cluster.rollout()["phase"] == "done"
+
+
+@pytest.mark.parametrize(("first", "phase", "version"), [("1", "done", 4), ("bad", "stalled", 3)])
+def test_without_a_stable_revision_auto_rollback_needs_a_running_one(first: str, phase: str, version: int) -> None:
+    cluster = Cluster("a1")
+    cluster.submit(web(first))
+    cluster.settle(broken="bad", seconds=2)
+    release_broken(cluster, 2)
+    assert (cluster.rollout()["phase"], cluster.state.job_version(WEB), cluster.look()) == (phase, version, None)
+
+
+def test_scaling_to_zero_does_not_make_a_revision_stable() -> None:
+    cluster = deployed()
+    cluster.submit(web("bad", 0))
+    cluster.settle(seconds=8)
+    release_broken(cluster, 1)
+    assert list(cluster.versions().values()) == ["1"] * 4
+
+
+@pytest.mark.parametrize("mutations", [(), ("rollback-to-previous",)])
+def test_checker_detects_a_rollback_to_a_broken_revision(mutations: tuple[str, ...]) -> None:
+    class Traced(Told, Cluster):
+        pass
+
+    cluster = Traced("a1")
+    cluster.submit(web("1"))
+    cluster.settle(seconds=8)
+    with in_force(mutations):
+        release_broken(cluster, 2)
+    assert ("never stable" in str(cluster.finding("rollouts-gradual"))) == bool(mutations)
 
 
 def test_going_back_restarts_only_what_was_replaced() -> None:
@@ -304,7 +354,9 @@ def test_a_batch_that_was_a_service_is_updated_like_one_again() -> None:
 
 
 def test_what_runs_of_a_revision_that_is_forgotten_is_stopped() -> None:
-    cluster = deployed()
+    cluster = Cluster("a1", "a2")
+    cluster.submit(web("1"))
+    cluster.settle(seconds=2)  # too short to become stable
     for version in range(2, REVISIONS_KEPT + 4):
         cluster.submit(web(str(version)))
     assert len(cluster.state.history(WEB)) == REVISIONS_KEPT + 1  # type: ignore[arg-type]

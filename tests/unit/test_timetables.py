@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
+from zoneinfo import ZoneInfo
 
 import pytest
 from structlog import get_logger
@@ -21,14 +22,16 @@ from scheduler.jobfile import resolve_object
 from scheduler.model import Timetable
 from scheduler.rehearsal import rehearse
 from scheduler.state import State
-from scheduler.timekeeper import AT_ONCE, Timekeeper
+from scheduler.timekeeper import AT_ONCE, Timekeeper, next_run_ms
 from scheduler.timetable import last_ms, next_ms
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
+from tests.support.virtual_loop import VirtualLoop
 
 NIGHTLY = {"name": "nightly", "kind": "batch", "command": ["/bin/true"], "schedule": "30 2 * * *"}
 MINUTELY = Timetable("* * * * *")
 MINUTE_MS = 60_000
+DAY_MS = 86_400_000
 
 
 def at(text: str) -> int:
@@ -324,14 +327,14 @@ async def test_only_jobs_that_were_changed_are_worked_out_anew_and_a_few_at_a_ti
     for number in range(count):
         world.submit(job(f"j{number}", kind="batch", timetable=MINUTELY))
     consensus: Any = None
-    keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: 0, log=get_logger())
+    keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
 
     async def goes_on() -> None:
         keeper.applied(world.state.index)
         for _ in range(10):
             await asyncio.sleep(0)
 
-    with patch.object(timekeeper, "next_ms", return_value=MINUTE_MS) as asked:
+    with patch.object(timekeeper, "next_ms", return_value=world.now_ms + MINUTE_MS) as asked:
         task = asyncio.create_task(keeper.run())
         await asyncio.sleep(0)
         assert asked.call_count == AT_ONCE, "others have their turns"
@@ -344,3 +347,121 @@ async def test_only_jobs_that_were_changed_are_worked_out_anew_and_a_few_at_a_ti
         await goes_on()
         assert asked.call_count == count + 1
         task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("zone", "day"),
+    [
+        ("Europe/Zurich", "2027-03-28"),
+        ("Europe/Zurich", "2027-10-31"),
+        ("Australia/Lord_Howe", "2024-04-07"),  # by 30 minutes
+        ("Australia/Lord_Howe", "2024-10-06"),
+        ("Pacific/Chatham", "2024-04-07"),  # at 02:45
+        ("Pacific/Chatham", "2024-09-29"),
+        ("America/Santiago", "2024-04-07"),  # at midnight
+        ("America/Santiago", "2024-09-08"),
+        ("Antarctica/Troll", "2024-03-31"),  # by two hours
+        ("Antarctica/Troll", "2024-10-27"),
+        ("Pacific/Apia", "2011-12-30"),  # by a whole day
+    ],
+)
+def test_schedules_match_a_ticking_clock_across_offset_changes(zone: str, day: str) -> None:
+    tick = timedelta(minutes=15)
+    times = range(at(day) - 3 * DAY_MS, at(day) + 3 * DAY_MS, 15 * MINUTE_MS)
+    local = [datetime.fromtimestamp(time / 1000, ZoneInfo(zone)).replace(tzinfo=None) for time in times]
+    for schedule, hours, minutes, fixed in [
+        ("*/15 * * * *", range(24), (0, 15, 30, 45), False),
+        ("0 * * * *", range(24), (0,), False),
+        ("*/30 2,3,23 * * *", (2, 3, 23), (0, 30), False),
+        ("15,45 0-2 * * *", (0, 1, 2), (15, 45), True),
+        ("0 30 2,23 * * *", (2, 23), (30,), True),
+    ]:
+        expected, latest = [], local[0] - tick
+        for time, now in zip(times, local, strict=True):
+            passed = [now - n * tick for n in range((now - latest) // tick)] if fixed else [now]
+            latest = max(latest, now)
+            if any(each.hour in hours and each.minute in minutes for each in passed):
+                expected.append(time)
+        for time in times[192:-192]:
+            assert next_ms(Timetable(schedule, zone), time) == min(each for each in expected if each > time)
+            assert last_ms(Timetable(schedule, zone), time) == max(each for each in expected if each <= time)
+
+
+def test_clock_beyond_the_calendar_has_no_next_run() -> None:
+    assert next_ms(Timetable("0 2 * * *", "Asia/Tokyo"), 1 << 53) is None
+
+
+def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list[int]], int]:
+    """Run one leader for ten minutes after each clock step; return the runs per step and the number of proposals."""
+    runs: list[list[int]] = []
+    proposals = []
+
+    async def propose(data: bytes, *, timeout_s: float) -> object:
+        proposals.append(data)
+        if not ignored:
+            runs[-1] += [event["due_ms"] for _, event in world.apply(decode(data)).changes if event["phase"] == "run"]
+        return object()
+
+    async def main() -> None:
+        consensus: Any = SimpleNamespace(propose=propose)
+        keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+        task = asyncio.create_task(keeper.run())
+        for step_ms in steps_ms:
+            world.now_ms += step_ms
+            runs.append([])
+            for _ in range(60):
+                world.now_ms += 10_000
+                await asyncio.sleep(2)
+        assert task.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(main())
+    return runs, len(proposals)
+
+
+def scheduled(schedule: str) -> World:
+    world = World("a1")
+    world.now_ms = at("2027-10-31T00:55")  # five minutes before the repeated hour
+    world.submit(job(kind="batch", timetable=Timetable(schedule, "Europe/Zurich", "Replace")))
+    return world
+
+
+@pytest.mark.parametrize("step_ms", [0, 3_600_000, -3_600_000, 3650 * DAY_MS, -3650 * DAY_MS])
+def test_schedule_continues_after_a_clock_step_and_its_correction(step_ms: int) -> None:
+    runs, proposals = lead(scheduled("* * * * *"), 0, step_ms, -step_ms)
+    assert all(len(each) in (10, 11) for each in runs)
+    assert proposals <= 32
+
+
+@pytest.mark.parametrize("skew_ms", [30_000, 3 * MINUTE_MS])
+def test_new_leader_with_a_slow_clock_repeats_no_run(skew_ms: int) -> None:
+    world = scheduled("* * * * *")
+    (before,), _ = lead(world, 0)
+    announced = next_run_ms(world.state.books.jobs.by_id["default/web"], world.now_ms - skew_ms)
+    (after,), _ = lead(world, -skew_ms)
+    assert after[0] == announced == before[-1] + MINUTE_MS
+
+
+def test_daily_run_is_not_repeated_when_a_backward_step_is_corrected() -> None:
+    runs, _ = lead(scheduled("58 2 * * *"), 0, -400 * DAY_MS, 400 * DAY_MS)
+    assert runs == [[at("2027-10-31T00:58")], [], []]
+
+
+def test_job_submitted_under_a_future_clock_runs_after_the_correction() -> None:
+    (runs,), _ = lead(scheduled("* * * * *"), -400 * DAY_MS)
+    assert len(runs) == 10
+
+
+def test_retry_stamped_by_a_future_clock_does_not_block_later_runs() -> None:
+    world = clocked()
+    world.minute()
+    world.schedule()
+    world.now_ms += DAY_MS
+    world.ends("default/web.0", BAD)
+    world.now_ms -= DAY_MS
+    assert world.minute() == ["run"]
+    assert world.schedule().placed
+
+
+def test_proposal_without_effect_is_not_repeated() -> None:
+    assert lead(scheduled("* * * * *"), 0, ignored=True) == ([[]], 10)

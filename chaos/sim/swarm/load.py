@@ -238,6 +238,9 @@ def _rolled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
         second["strategy"] = {"canary": 1}
     calls = [_call(dice, profile, moments[0], "submit", "rolled", 1, job=job)]
     calls.append(_call(dice, profile, moments[1], "submit", "rolled", 2, job=second))
+    if how == "broken":  # a second bad release before the first one's deadline
+        at_ms, third = min(end_ms, moments[1] + 1_000), second | {"env": {"VERSION": "3"}}
+        calls.append(Call(at_ms, "submit", "rolled", "rolled.3", calls[-1].replica, job=third))
     if how == "promoted":
         calls.append(_call(dice, profile, moments[2], "promote", "rolled", 3))
         calls.append(_call(dice, profile, moments[3], "submit", "rolled", 4, job=second | {"env": {"VERSION": "3"}}))

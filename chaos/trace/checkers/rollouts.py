@@ -9,7 +9,7 @@ proven.  A stop that the trace does not tell of is noticed at its exit: until th
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from chaos.trace.checkers.base import Finding, Verdict
@@ -30,7 +30,10 @@ Began = Mapping[tuple[str, int], float]
 
 
 def rollouts_gradual(trace: Trace) -> Finding:
-    """A rollout keeps as many ready as its job says, and replaces no more than its canaries until it is promoted."""
+    """A rollout keeps as many ready as its job says, and replaces no more than its canaries until it is promoted.
+
+    An automatic rollback never prefers an unfinished rollout to a stable revision.
+    """
     verdict = Verdict("rollouts-gradual")
     if not any("replaced" in event.f for event in trace.kind("roll")):
         return verdict.finding("nothing was replaced")
@@ -42,6 +45,7 @@ def rollouts_gradual(trace: Trace) -> Finding:
     for event in trace.kind("roll"):  # who starts again applies them later
         steps_s.setdefault(event.number("index"), event.t)
     for life, events in longest_views(trace, "job", "status", "place", "node", "preempt", "roll"):
+        _check_rollbacks(verdict, events)
         running, rollouts = Running(), dict[str, _Rollout]()
         for event in events:
             job = event.text("job")
@@ -60,6 +64,25 @@ def rollouts_gradual(trace: Trace) -> Finding:
                     del rollouts[job]  # from here on by an earlier file, which is not told again
             running.take(event)
     return verdict.finding("nothing was replaced bit by bit")
+
+
+def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
+    stable: dict[str, Event] = {}
+    rollouts: dict[tuple[str, int], Event] = {}
+    for event in events:
+        job = event.text("job")
+        if event.k == "job" and event.f.get("do") == "collect":
+            stable.pop(job, None)
+        elif event.k == "job":
+            rollouts[job, event.number("version")] = event
+        elif event.f.get("phase") == "stable":
+            stable[job] = event
+        elif job in stable and (target := event.number("back_to")) > stable[job].number("version"):
+            submitted = rollouts.get((job, target))
+            if submitted is not None and "rolls" in submitted.f:
+                verdict.violated(
+                    f"{job} was rolled back to version {target}, which was never stable", stable[job], event
+                )
 
 
 class _Rollout:

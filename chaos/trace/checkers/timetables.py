@@ -11,10 +11,14 @@ from chaos.trace.events import Event, Trace
 
 
 def runs_in_turn(trace: Trace) -> Finding:
-    """The moments of a job's runs rise; with `Forbid` none begins while anything of an earlier one lives."""
+    """The moments of a job's runs rise unless its schedule is rewound.
+
+    With `Forbid` none begins while anything of an earlier one lives.
+    """
     verdict = Verdict("runs-in-turn")
     for life, events in longest_views(trace, "job", "place", "roll"):
         begun: dict[str, Event] = {}
+        rewound: set[str] = set()
         alone: dict[str, bool] = {}
         live: dict[str, dict[tuple[str, int], Event]] = {}
         for event in events:
@@ -30,12 +34,15 @@ def runs_in_turn(trace: Trace) -> Finding:
                     begun.pop(job, None)
                 elif do == "submit":
                     alone[job] = event.f.get("overlap") == "Forbid"
+            elif event.f.get("phase") == "schedule-rewound":
+                rewound.add(job)
             elif event.f.get("phase") == "run":
                 verdict.checked += 1
                 before, seen = begun.get(job), f"at index {event.number('index')} (as applied by {life[0]})"
-                if before is not None and before.number("due_ms") >= event.number("due_ms"):
+                if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
                     verdict.violated(f"{job} runs again for a moment that it has run for {seen}", before, event)
                 if alone.get(job) and (others := live.get(job)):
                     verdict.violated(f"{job} begins another run {seen} while one goes on", event, *others.values())
                 begun[job] = event
+                rewound.discard(job)
     return verdict.finding("no job ran by the clock")
