@@ -1,8 +1,8 @@
 """Streams of clients: many calls in flight on one WebSocket, answered in whatever order they are ready.
 
 Owns: letting clients in, their credits, pace and patience, and one frame of answers a turn of the event loop.
-Must not know: what a call does.  Whoever serves gets each call at once and answers it whenever it can, so a server
-that needs no task for that pays for none (`cluster.stream_requests` serves a route table).
+Must not know: what a call does.  Whoever serves gets each call at once and answers it whenever it can
+(`cluster.stream_requests` serves a route table).
 
 A client that sends more than it has credit for, or anything that is no frame of calls, is told why and disconnected.
 One that does not read what it asked for is cut.

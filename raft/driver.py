@@ -158,21 +158,13 @@ class Driver:
             NotLeader, Overloaded, LogFull, DiskFull, ProposalDropped: it certainly did not happen.
             OutcomeUnknown: it may still happen.
         """
-        waiter = self._future()
-        self.submit(data, waiter, timeout_s=timeout_s)
-        outcome: Outcome = await waiter
-        return outcome
-
-    def submit(self, data: bytes, waiter: Waiter, *, timeout_s: float) -> None:
-        """`propose` for who has no need of a coroutine: `waiter` gets the outcome, or the error, later.
-
-        Raises:
-            NotLeader, Overloaded, and what `admitted` raises: it was not taken, and `waiter` will hear nothing.
-        """
         data = self._admitted(data)
         self._turns.check_proposal(data)
+        waiter = self._future()
         self._turns.take_proposal(Proposal(self._call(waiter, timeout_s, unknown), data))
         self._wake()
+        outcome: Outcome = await waiter
+        return outcome
 
     async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
         """An index confirmed by a quorum round that began after this call, applied here.
@@ -184,7 +176,7 @@ class Driver:
             NotLeader, NoQuorum: nothing may be read from here now.
         """
         waiter = self._future()
-        self.submit_read(waiter, timeout_s=timeout_s, wait_s=wait_s)
+        self._submit_read(waiter, timeout_s=timeout_s, wait_s=wait_s)
         index: int = await waiter
         return index
 
@@ -195,12 +187,11 @@ class Driver:
             NotLeader, NoQuorum: nothing may be read from here now.
         """
         waiter = self._future()
-        self.submit_read(waiter, timeout_s=timeout_s, anywhere=True)
+        self._submit_read(waiter, timeout_s=timeout_s, anywhere=True)
         index: int = await waiter
         return index
 
-    def submit_read(self, waiter: Waiter, *, timeout_s: float, anywhere: bool = False, wait_s: float = 0.0) -> None:
-        """`read_index`, or `read_point` with `anywhere`, for who has no need of a coroutine, as `submit`."""
+    def _submit_read(self, waiter: Waiter, *, timeout_s: float, anywhere: bool = False, wait_s: float = 0.0) -> None:
         call_id = self._call(waiter, timeout_s, unconfirmed)
         self._turns.take_read(call_id, anywhere=anywhere, wait_ns=int(wait_s * 1e9))
         self._wake()

@@ -86,7 +86,7 @@ def of_cluster(books: Books) -> Iterator[Metric]:
     whole, free = nodes.gpus.whole(count), nodes.gpus.free(count)
     if whole is not None and free is not None:
         found[GPU] = utilisation(by_node(whole) * ready, by_node(whole - free))
-        usual = UsualWork.of(books.jobs.usual.kinds(), free.shape[1])
+        usual = UsualWork(books.jobs.usual.kinds(), free.shape[1])
         cpu_free = nodes.sizes[0].dense(count) - nodes.taken[0].dense(count)
         unusable = fragmented(usual, cpu_free[ready], free[ready]) / WHOLE
         yield family("gpus_fragmented", "Idle GPUs that the usual work could not use", [((), unusable)])

@@ -135,14 +135,15 @@ async def load_http(what: str, address: str, token: str, outstanding: int, clock
 async def load_stream(what: str, address: str, token: str, outstanding: int, clock: Clock) -> None:
     """All callers on one stream; ``put`` or ``get``."""
     choice = Random(0)  # noqa: S311  keys, no secrets
-    method, body = ("PUT", VALUE) if what == "put" else ("GET", b"")
+    method, body = ("PUT", json.dumps({"value": VALUE.decode()}).encode()) if what == "put" else ("GET", b"")
+    accepted = (200,) if what == "put" else (200, 404)  # a key may not have been written yet
     async with AiohttpNetwork().client() as client:
         stream = await open_stream(client, address, token)
 
         async def caller() -> None:
             while (begun := perf_counter()) < clock.end:
                 answered = await stream.call(method, f"{PREFIX}k{choice.randrange(KEYS):08d}", body)
-                if answered.status not in (200, 404):
+                if answered.status not in accepted:
                     raise ConnectionError(answered.body.decode())
                 if begun >= clock.start:
                     clock.taken.append(perf_counter() - begun)

@@ -1,16 +1,14 @@
-"""``skerry bench openb``: how much of a cluster's GPUs a policy can give away.
+"""Replay Alibaba's openb GPU trace through job admission, the planner and the state machine.
 
-Owns: the arrivals, the replay, and what others published.
-Must not know: the form of the lists, or how a node is chosen.
-
-As in the experiments of Weng et al. (USENIX ATC 2023, §6): tasks of the list arrive in random order, with more drawn
-from it, until they asked for 130 % of the cluster's GPUs; none ever ends, and one that finds no room is turned away.
-Fragmentation is read when 100 % have been asked for, allocation at the end.
+The method follows Weng et al. (USENIX ATC 2023, §6). Tasks arrive in random order until they have requested 130 % of
+the cluster's GPUs. No task ends. Each is submitted as a job, which is stopped if it cannot be placed immediately.
+Fragmentation is measured when 100 % have been requested, and allocation at the end.
 """
 
 from __future__ import annotations
 
 import re
+from collections import Counter
 from pathlib import Path
 from statistics import fmean, pstdev
 from time import process_time
@@ -18,16 +16,27 @@ from typing import Any, Final
 
 import numpy as np
 
-from scheduler.engine.exchange import Exchange
+from scheduler import commands
+from scheduler.engine import utilisation
+from scheduler.engine.drafts import Drafter
 from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.packing import PROFILES, Table
+from scheduler.engine.gpus import WHOLE
+from scheduler.engine.profiles import BUILT_IN, FRAGMENTATION
 from scheduler.engine.selectors import Int64s
-from skerry.openb_lists import Lists
+from scheduler.jobfile import resolve_object
+from scheduler.jobspec import REQUIRED
+from scheduler.model import GPU_LABEL, Capacity, Gpus, ResolvedJob
+from scheduler.state import State
+from scheduler.units import format_gpu
+from skerry.errors import UsageError
+from skerry.openb_lists import Lists, Task
 
 ARRIVALS_PERCENT: Final = 130
-MOVING: Final = "-moves"
-POLICIES: Final = (*PROFILES, *(f"{name}{MOVING}" for name in PROFILES))
-"""A profile of placement, alone or with tasks that are moved to make room."""
+POLICIES: Final = {**{name: name for name in BUILT_IN}, "fgd": FRAGMENTATION.name}
+"""The placement profile of each policy; ``fgd`` is the paper's name for ``fragmentation``."""
+_NOW_MS: Final = 1_000_000
+_PIDS: Final = 1 << 22
+"""Per node. The trace has no process counts, so they must not limit placement."""
 
 _OTHERS: Final = ("random", "dotprod", "clustering", "packing", "bestfit", "fgd")
 PUBLISHED: Final = {
@@ -60,8 +69,8 @@ def run_bench(lists: Lists, policy: str, seeds: int) -> dict[str, Any]:
     return {
         "policy": policy,
         "seeds": seeds,
-        "nodes": len(lists.nodes.cpu),
-        "gpus": int(np.count_nonzero(lists.nodes.gpus)),
+        "nodes": len(lists.nodes),
+        "gpus": lists.gpus,
         "arrivals_percent": ARRIVALS_PERCENT,
         **{name: {"mean": round(fmean(row), 3), "std": round(pstdev(row), 3)} for name, row in figures.items()},
     }
@@ -78,49 +87,87 @@ def published(tasks: Path) -> dict[str, Any] | None:
     return found
 
 
-def arrivals(lists: Lists, seed: int) -> Int64s:
-    """Kinds of the tasks that arrive, in order: the same for every policy."""
-    dice = np.random.default_rng(seed)
-    amounts = lists.demands.gpus * lists.demands.share
-    wanted = int(lists.nodes.gpus.sum()) * ARRIVALS_PERCENT // 100 + 1
-    tasks = lists.tasks
-    while (have := int(amounts[tasks].sum())) < wanted:
-        mean = max(int(amounts[lists.tasks].mean()), 1)
-        tasks = np.concatenate([tasks, dice.choice(lists.tasks, (wanted - have) // mean + 1)])
-    tasks = dice.permutation(tasks)
-    return tasks[: int(np.searchsorted(amounts[tasks].cumsum(), wanted)) + 1]
+def arrivals(lists: Lists, seed: int) -> list[Task]:
+    """Return the tasks in order of arrival, which is the same for every policy."""
+    rng = np.random.default_rng(seed)
+    amounts = np.array([task.gpu_thousandths for task in lists.tasks])
+    wanted = lists.gpus * WHOLE * ARRIVALS_PERCENT // 100 + 1
+    rows: Int64s = np.arange(len(amounts))
+    while (have := int(amounts[rows].sum())) < wanted:
+        rows = np.concatenate([rows, rng.choice(len(amounts), (wanted - have) // max(int(amounts.mean()), 1) + 1)])
+    rows = rng.permutation(rows)
+    return [lists.tasks[row] for row in rows[: int(np.searchsorted(amounts[rows].cumsum(), wanted)) + 1]]
 
 
 def replay(lists: Lists, policy: str, seed: int) -> dict[str, float]:
-    """One run: figures by name."""
-    tasks, capacity = arrivals(lists, seed), int(lists.nodes.gpus.sum())
-    asked = (lists.demands.gpus * lists.demands.share)[tasks].cumsum()
-    half_time = int(np.searchsorted(asked, capacity)) + 1
+    """Run one replay and return its figures by name."""
+    tasks, capacity = arrivals(lists, seed), lists.gpus * WHOLE
+    full = int(np.searchsorted(np.cumsum([task.gpu_thousandths for task in tasks]), capacity)) + 1
     began = process_time()
-    usual = UsualWork(lists.demands, lists.counts, lists.nodes.gpus.shape[1])
-    table = Table(lists.nodes, lists.demands, usual, PROFILES[policy.removesuffix(MOVING)])
-    exchange = Exchange(table)
-    placed = _place(exchange, table, tasks[:half_time], f"{seed}a", policy.endswith(MOVING))
-    fragmented = int(usual.fragmented(table.nodes).sum()) / usual.tasks
-    placed += _place(exchange, table, tasks[half_time:], f"{seed}b", policy.endswith(MOVING))
+    cluster = _Cluster(lists, POLICIES[policy])
+    placed = [task for task in tasks[:full] if cluster.submit(task)]
+    fragmented = cluster.fragmented(lists.tasks)
+    placed += [task for task in tasks[full:] if cluster.submit(task)]
     return {
-        "gpu_allocation_percent": 100 * (capacity - int(table.nodes.gpus.sum())) / capacity,
+        "gpu_allocation_percent": 100 * sum(task.gpu_thousandths for task in placed) / capacity,
         "fragmented_gpu_percent": 100 * fragmented / capacity,
-        "moved_tasks_percent": 100 * exchange.moved / placed,
-        "tasks_placed": placed,
-        "tasks_refused": len(tasks) - placed,
+        "tasks_placed": len(placed),
+        "tasks_refused": len(tasks) - len(placed),
         "replay_cpu_s": process_time() - began,
     }
 
 
-def _place(exchange: Exchange, table: Table, tasks: Int64s, name: str, moving: bool) -> int:
-    """Place what fits, in order; how many did."""
-    placed = 0
-    for number, kind in enumerate(tasks.tolist()):
-        slot = table.best(kind, f"{name}{number}")
-        if slot is None and moving and exchange.make_room(kind):
-            slot = table.best(kind, f"{name}{number}")
-        if slot is not None:
-            exchange.note(kind, slot, table.book(kind, slot))
-            placed += 1
-    return placed
+class _Cluster:
+    """A replica's state machine and planner, with commands applied directly instead of through Raft."""
+
+    def __init__(self, lists: Lists, profile: str) -> None:
+        self._state = State()
+        self._planner = Drafter(self._state)
+        self._apply(commands.SetProfile("", profile, _NOW_MS))
+        for number, node in enumerate(lists.nodes):
+            capacity, gpus = Capacity(node.cpu_millicores, node.memory_mib << 20, _PIDS), Gpus(node.gpus, node.model)
+            self._apply(
+                commands.RegisterNode(f"node-{number}", "i1", "b1", capacity, "full", "", "", _NOW_MS, gpus=gpus)
+            )
+
+    def submit(self, task: Task) -> bool:
+        """Submit a task and return whether its placement was committed."""
+        name = f"task-{self._state.index}"
+        self._apply(commands.SubmitJob(_job(name, task), "submit", -1, _NOW_MS))
+        if placements := self._planner.draft(_NOW_MS).placements:
+            self._apply(commands.Plan(placements, "n1", "", _NOW_MS))
+        if self._state.books.jobs.by_id[f"default/{name}"].live:
+            return True
+        self._apply(commands.StopJob("default", name, "stop", _NOW_MS))
+        return False
+
+    def fragmented(self, tasks: list[Task]) -> float:
+        """Return the idle GPU, in thousandths, that an average one of `tasks` cannot use. Models are ignored."""
+        world = self._state.world()
+        assert world.gpus is not None, "the node list has GPUs"
+        counts = Counter((task.cpu_millicores, task.gpu_thousandths) for task in tasks)
+        usual = UsualWork([(*kind, count) for kind, count in counts.items()], world.gpus.shape[1])
+        return utilisation.fragmented(usual, world.capacity[0] - world.used[0], world.gpus)
+
+    def _apply(self, command: commands.Command) -> None:
+        result = self._state.apply(self._state.index + 1, 1, commands.encode(command))
+        if not result.ok:
+            raise UsageError(
+                f"The scheduler rejected the trace: {result.message}", hint="check the values in both lists"
+            )
+
+
+def _job(name: str, task: Task) -> ResolvedJob:
+    """Build the job that a user would submit. A request of zero gets the job file's default."""
+    requests: dict[str, str] = {}
+    if task.cpu_millicores:
+        requests["cpu"] = f"{task.cpu_millicores}m"
+    if task.memory_mib:
+        requests["memory"] = f"{task.memory_mib}Mi"
+    if task.gpu_thousandths:
+        requests["gpu"] = format_gpu(task.gpu_thousandths)
+    job: dict[str, Any] = {"name": name, "command": ["/bin/true"], "resources": {"requests": requests}}
+    if task.models:
+        term = {"matchExpressions": [{"key": GPU_LABEL, "operator": "In", "values": list(task.models)}]}
+        job["affinity"] = {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [term]}}}
+    return resolve_object(job)

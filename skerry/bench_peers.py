@@ -5,9 +5,6 @@ Owns: what is installed where, and what people are told about it.  Must not know
 
 from __future__ import annotations
 
-import asyncio
-import os
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -30,11 +27,6 @@ async def prepare(directory: Path, tell: Callable[[str], None]) -> Peers:
 
 async def _etcd(directory: Path, tell: Callable[[str], None]) -> tuple[Path, str]:
     packages = etcd.missing()
-    if packages and os.geteuid() == 0 and shutil.which("apt-get"):
-        tell(f"installing Debian's {', '.join(packages)}")
-        await _apt_get("update")
-        await _apt_get("install", "-y", "--no-install-recommends", *packages)
-        packages = etcd.missing()
     if packages:
         raise RuntimeError(f"install Debian's {' '.join(packages)} (apt-get install …)")
     tell("building the load on etcd; the first time takes minutes")
@@ -49,12 +41,3 @@ async def _pysyncobj(directory: Path, tell: Callable[[str], None]) -> tuple[Path
     return await pysyncobj.install(directory), (
         f"PySyncObj {pysyncobj.RELEASE}, 3 members with journals, appendEntriesUseBatch off; it syncs nothing"
     )
-
-
-async def _apt_get(*arguments: str) -> None:
-    """Whatever fails shows in what is missing afterwards."""
-    process = await asyncio.create_subprocess_exec(
-        "apt-get", "-qq", *arguments,
-        env={**os.environ, "DEBIAN_FRONTEND": "noninteractive"}, stdout=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
-    await process.wait()

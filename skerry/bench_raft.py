@@ -77,7 +77,6 @@ async def run_bench(
             measured.append(figures)
             conditions.append({"load_average": round(load, 2), "foreign_cpu": round(max(foreign), 3)})
         struck = await _failovers(Path(place), strikes, peers) if strikes else {}
-        profile = await _profile(Path(place) / "profile", depths[-1], seconds)
     series = {name: [figures[name] for figures in measured] for name in measured[0]} | struck
     return {
         "environment": {
@@ -87,7 +86,6 @@ async def run_bench(
             "seconds": seconds,
             "outstanding": depths,
             "strikes": strikes,
-            "profile": profile,
         },
         "runs": runs,
         "peers": {
@@ -234,28 +232,6 @@ async def _failovers(place: Path, strikes: int, peers: Peers) -> dict[str, list[
                 for name, system in systems.items():
                     taken.setdefault(f"{name}{figure}_ms", []).append(await system.failover_ms(strike))
     return taken
-
-
-async def _profile(directory: Path, depth: int, seconds: float) -> dict[str, dict[str, float]]:
-    """Where the leader's event loop spends its time, by what loads it."""
-    async with Cluster(directory) as cluster:
-
-        async def watched(load: Callable[[str], Awaitable[Figures]], leader: str) -> Figures:
-            await cluster.processes[leader].answer("watch")
-            try:
-                await load(leader)
-            finally:
-                shares: Figures = (await cluster.processes[leader].answer("watch"))["shares"]
-            return shares
-
-        return {
-            what: await _led(cluster, partial(watched, load))
-            for what, load in (
-                ("inside", partial(_inside, cluster, depth, seconds)),
-                ("stream", partial(_client, cluster, "put", depth, seconds)),
-                ("http", partial(_client, cluster, "http", HTTP_OUTSTANDING, seconds)),
-            )
-        }
 
 
 def _pairs(series: dict[str, list[float]], depths: list[int]) -> list[tuple[str, str, str]]:

@@ -8,7 +8,6 @@ closed-loop load inside the process.  Must not know: how results are put togethe
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
 import signal
 import sys
@@ -24,6 +23,7 @@ import uvloop
 from cluster.aiohttp_network import AiohttpNetwork
 from cluster.clock import SystemClock
 from cluster.dice import SystemDice
+from cluster.host import tame_collector
 from cluster.trace import new_incarnation
 from cluster.trace_writer import file_tracer
 from cluster.transport import LinkIdentity, Links
@@ -34,7 +34,6 @@ from raft.effects import Role
 from raft.errors import SkerryError
 from raft.store.log_store import LogStore
 from skerry.bench_api import BenchApi
-from skerry.bench_profile import Sampler
 from skerry.bench_values import Values, write
 
 VALUE_BYTES = 100
@@ -55,7 +54,6 @@ class BenchReplica:
         dice, self.clock = SystemDice(), SystemClock()
         self._values = Values()
         self._ending = asyncio.Event()
-        self._sampler: Sampler | None = None
         self._network = AiohttpNetwork()
         store = LogStore.open(RealDisk(Path(config["dir"])), node_id=config["id"], cluster_name=CLUSTER, dice=dice)
         self.links = Links(
@@ -90,7 +88,6 @@ class BenchReplica:
             "status": self._status,
             "load": self._load,
             "probe": self._probe,
-            "watch": self._watch,
         }
 
     async def run(self) -> None:
@@ -101,9 +98,7 @@ class BenchReplica:
             await listen(self._listen["links"], sockets=self.links.sockets(), key="bench"),
             await listen(self._listen["api"], api=self._api.http, sockets=streams.sockets(), key="bench"),
         ]
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(100_000, 50, 50)
+        tame_collector()
         parts = [asyncio.ensure_future(self.links.run()), asyncio.ensure_future(self.driver.run())]
         ends = [asyncio.ensure_future(self._serve_commands()), asyncio.ensure_future(self._ending.wait())]
         await asyncio.wait([*parts, *ends], return_when=asyncio.FIRST_COMPLETED)
@@ -159,14 +154,6 @@ class BenchReplica:
             "applied_index": status.applied_index,
             "round_trip_ms": {peer.peer: peer.round_trip_ms for peer in self.links.peers_status()},
         }
-
-    async def _watch(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Begin to watch where the event loop's time goes, or end it and tell."""
-        if self._sampler is None:
-            self._sampler = Sampler()
-            return {}
-        sampler, self._sampler = self._sampler, None
-        return {"shares": sampler.end()}
 
     async def _load(self, command: dict[str, Any]) -> dict[str, Any]:
         """A closed loop: `outstanding` callers, each with one proposal in flight."""

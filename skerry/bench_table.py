@@ -105,9 +105,4 @@ def _sentences(result: dict[str, Any]) -> list[str]:
     for name in ("etcd", "pysyncobj"):
         if name in peers:
             lines += ["", f"{peers[name]}."]
-    if where["profile"]:
-        lines += ["", "Where the thread of the leader's event loop spends its processor time, by file or library:", ""]
-        for what, shares in where["profile"].items():
-            parts = ", ".join(f"{name} {share:.0%}" for name, share in list(shares.items())[:10])
-            lines.append(f"- {what}: {parts}")
     return lines

@@ -10,14 +10,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-import numpy as np
 from msgspec import Struct
 
-from scheduler.engine.gpus import WHOLE, Demand, Demands, Nodes
-from scheduler.engine.selectors import Int64s
+from scheduler.engine.gpus import WHOLE
+from scheduler.model import GPUS_MAX
 from skerry.errors import UsageError
 
-GPUS_MAX: Final = 64
 AMOUNT_MAX: Final = 1 << 40
 ROWS_MAX: Final = 1_000_000
 NODE_COLUMNS: Final = ("cpu_milli", "memory_mib", "gpu", "model")
@@ -25,18 +23,34 @@ TASK_COLUMNS: Final = ("cpu_milli", "memory_mib", "num_gpu", "gpu_milli")
 """``gpu_spec``, models separated by ``|``, is optional."""
 
 
-class Lists(Struct, frozen=True):
-    """What both files say.  The last kind of demand asks for nothing and is nobody's."""
+class Node(Struct, frozen=True):
+    """A row of the node list."""
 
-    nodes: Nodes
-    demands: Demands
-    tasks: Int64s
-    """The kind of each task, in the order of the file."""
+    cpu_millicores: int
+    memory_mib: int
+    gpus: int
+    model: str
+
+
+class Task(Struct, frozen=True):
+    """A row of the task list. Empty `models` accepts any GPU model."""
+
+    cpu_millicores: int
+    memory_mib: int
+    gpu_thousandths: int = 0
+    models: tuple[str, ...] = ()
+
+
+class Lists(Struct, frozen=True):
+    """The contents of both files."""
+
+    nodes: list[Node]
+    tasks: list[Task]
 
     @property
-    def counts(self) -> Int64s:
-        """How many tasks are of each kind."""
-        return np.bincount(self.tasks, minlength=len(self.demands))
+    def gpus(self) -> int:
+        """The number of GPUs in the cluster."""
+        return sum(node.gpus for node in self.nodes)
 
 
 class Row(Struct, frozen=True):
@@ -64,35 +78,30 @@ def read_lists(nodes: Path, tasks: Path) -> Lists:
     Raises:
         UsageError: one cannot be read, lacks a column, is empty, or has a line that makes no sense.
     """
-    rows = [(row.whole("cpu_milli"), row.whole("memory_mib"), *_gpus(row)) for row in _rows(nodes, NODE_COLUMNS)]
-    models = sorted({model for *_, model in rows})
-    width = max(gpus for _, _, gpus, _ in rows)
-    if not width:
-        raise UsageError(f"{nodes}: no node has a GPU", hint="the column is gpu")
-    kinds: dict[Demand, int] = {}
-    order = [kinds.setdefault(_demand(row), len(kinds)) for row in _rows(tasks, TASK_COLUMNS)]
-    if not any(kind.gpus for kind in kinds):
-        raise UsageError(f"{tasks}: no task asks for a GPU", hint="the column is num_gpu")
-    cpu, memory, gpus, model = (
-        np.array(column) for column in zip(*((*row[:3], models.index(row[3])) for row in rows), strict=True)
+    lists = Lists(
+        [Node(row.whole("cpu_milli"), row.whole("memory_mib"), *_gpus(row)) for row in _rows(nodes, NODE_COLUMNS)],
+        [_task(row) for row in _rows(tasks, TASK_COLUMNS)],
     )
-    free = np.where(np.arange(width) < gpus[:, None], WHOLE, 0)
-    return Lists(Nodes(cpu, memory, free, model), Demands.of([*kinds, Demand(0, 0)], models), np.array(order))
+    if not lists.gpus:
+        raise UsageError(f"{nodes}: no node has a GPU", hint="the column is gpu")
+    if not any(task.gpu_thousandths for task in lists.tasks):
+        raise UsageError(f"{tasks}: no task asks for a GPU", hint="the column is num_gpu")
+    return lists
 
 
 def _gpus(row: Row) -> tuple[int, str]:
     return row.whole("gpu", GPUS_MAX), (row.cells["model"] or "").strip()
 
 
-def _demand(row: Row) -> Demand:
+def _task(row: Row) -> Task:
     cpu, memory, gpus = row.whole("cpu_milli"), row.whole("memory_mib"), row.whole("num_gpu", GPUS_MAX)
     if not gpus:
-        return Demand(cpu, memory)
+        return Task(cpu, memory)
     share = row.whole("gpu_milli", WHOLE)
     if not share or (gpus > 1 and share < WHOLE):
         raise row.fault(f"{gpus} GPUs of {share} thousandths", "a share of one GPU, or whole ones")
     models = {model.strip() for model in (row.cells.get("gpu_spec") or "").split("|")} - {""}
-    return Demand(cpu, memory, gpus, share, tuple(sorted(models)))
+    return Task(cpu, memory, gpus * share, tuple(sorted(models)))
 
 
 def _rows(file: Path, columns: tuple[str, ...]) -> Iterator[Row]:

@@ -5,11 +5,11 @@ Must not know: who asks, or how ties fall.
 
 After Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient Descent"
 (USENIX ATC 2023), §3–§4: a node's fragmentation is the idle GPU that a task drawn from the usual work cannot use, as an
-expectation over that work.  A task uses nothing of a node that lacks the processors, the model or the number of GPUs;
+expectation over that work.  A task uses nothing of a node that lacks the processors or the number of GPUs;
 else all devices that have its share left.  Tasks without GPUs use none.
 
 Everything is counted in thousandths of a GPU times tasks, so it is exact in integers.  What one device is worth depends
-only on what is left of it, on the model, and on the processors left: so it is looked up, not worked out.
+only on what is left of it and on the processors left: so it is looked up, not worked out.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 import numpy as np
 
 from scheduler.engine import gpus
-from scheduler.engine.gpus import WHOLE, Demand, Demands, Nodes
+from scheduler.engine.gpus import WHOLE
 from scheduler.engine.selectors import Int64s
 
 _WIDTH: Final = WHOLE + 1
@@ -30,76 +30,51 @@ class UsualWork:
     """What idle GPUs are good for, by the work that is usually asked for.
 
     Args:
-        demands: kinds of work.
-        counts: how often each occurs.
+        kinds: (millicores, thousandths of a GPU, count) of each kind of request.
         devices: the most GPUs that a node has.
     """
 
-    def __init__(self, demands: Demands, counts: Int64s, devices: int) -> None:
-        self.tasks = int(counts.sum())
-        asking = np.flatnonzero((demands.gpus > 0) & (demands.gpus <= devices))
-        self._levels = np.unique(demands.cpu[asking])
-        self._models = len(demands.accepts)
-        one = np.zeros((len(self._levels) + 1, self._models, _WIDTH), dtype=np.int64)
-        several = np.zeros((len(self._levels) + 1, self._models, devices + 1), dtype=np.int64)
-        for kind in asking.tolist():
-            level = int(np.searchsorted(self._levels, demands.cpu[kind], side="right"))
-            table, need = (one, demands.share[kind]) if demands.gpus[kind] == 1 else (several, demands.gpus[kind])
-            table[level, demands.accepts[:, kind], need] += counts[kind]
+    def __init__(self, kinds: Sequence[tuple[int, int, int]], devices: int) -> None:
+        self.tasks = sum(count for *_, count in kinds)
+        fitting = [kind for kind in kinds if 0 < kind[1] <= devices * WHOLE]
+        self._levels = np.unique(np.array([cpu for cpu, *_ in fitting], dtype=np.int64))
+        one = np.zeros((len(self._levels) + 1, _WIDTH), dtype=np.int64)
+        several = np.zeros((len(self._levels) + 1, devices + 1), dtype=np.int64)
+        for cpu, thousandths, count in fitting:
+            number, share = gpus.asked(thousandths)
+            table, need = (one, share) if number == 1 else (several, number)
+            table[np.searchsorted(self._levels, cpu, side="right"), need] += count
         self._one = self._summed(one, np.arange(_WIDTH))
         self._several = self._summed(several, WHOLE * np.arange(devices + 1))
         self._devices = devices
 
-    @classmethod
-    def of(cls, kinds: Sequence[tuple[int, int, int]], devices: int) -> UsualWork:
-        """That of (millicores, thousandths of a GPU, how often) on nodes with GPUs of any model."""
-        demands = [Demand(cpu, 0, *gpus.asked(thousandths)) for cpu, thousandths, _ in kinds]
-        return cls(Demands.of(demands, [""]), np.array([count for *_, count in kinds], dtype=np.int64), devices)
-
     @staticmethod
     def _summed(tasks: Int64s, amounts: Int64s) -> Int64s:
         """From tasks that need exactly so much to what all that need no more could use; flat."""
-        usable: Int64s = tasks.cumsum(axis=0).cumsum(axis=2) * amounts
+        usable: Int64s = tasks.cumsum(axis=0).cumsum(axis=1) * amounts
         return usable.ravel()
 
-    def usable(self, nodes: Nodes) -> Int64s:
-        """Idle GPU that could be used, by node: thousandths · tasks."""
-        row = self._row(nodes.cpu, nodes.model)
-        whole = gpus.by_node(nodes.gpus == WHOLE)
-        each = gpus.by_node(self._each(row, nodes.gpus))
-        return each + self._together(row, whole)
+    def fragmented(self, cpu_free: Int64s, gpus_free: Int64s) -> Int64s:
+        """Return each node's unusable idle GPU, in thousandths times tasks.
 
-    def fragmented(self, nodes: Nodes) -> Int64s:
-        """Idle GPU that could not be used, by node: thousandths · tasks."""
-        idle = gpus.by_node(nodes.gpus)
-        return idle * self.tasks - self.usable(nodes)
+        Args:
+            cpu_free: free millicores, by node.
+            gpus_free: free thousandths, with shape (nodes, devices).
+        """
+        row = np.searchsorted(self._levels, cpu_free, side="right")
+        usable = gpus.by_node(self._each(row, gpus_free)) + self._together(row, gpus.by_node(gpus_free == WHOLE))
+        return gpus.by_node(gpus_free) * self.tasks - usable
 
-    def spoiled(self, nodes: Nodes, cpu: int, thousandths: int, step: int) -> Int64s:
+    def spoiled(self, cpu_free: Int64s, gpus_free: Int64s, cpu: int, thousandths: int, step: int) -> Int64s:
         """How much one demand would add to each node's fragmentation: thousandths of a GPU, in whole steps.
 
         It says nothing of nodes without room.
         """
-        after = Nodes(nodes.cpu - cpu, nodes.memory, gpus.without(nodes.gpus, thousandths), nodes.model)
-        added = self.fragmented(after) - self.fragmented(nodes)
+        after = self.fragmented(cpu_free - cpu, gpus.without(gpus_free, thousandths))
+        added = after - self.fragmented(cpu_free, gpus_free)
         size = step * max(self.tasks, 1)
         steps: Int64s = (2 * added + size) // (2 * size)
         return steps
-
-    def left(self, node: Nodes, demands: Demands) -> Int64s:
-        """What of a single node stays usable after each demand, for which there is room: thousandths · tasks."""
-        row, share, need = self._row(node.cpu - demands.cpu, node.model), demands.share, demands.gpus
-        free = sorted(left for left in node.gpus[0].tolist() if left > 0)
-        start = row * _WIDTH
-        left = np.zeros(len(row), dtype=np.int64)
-        for amount in dict.fromkeys(free):
-            left += free.count(amount) * self._one.take(start + amount)
-        device = np.array(free or [0]).take(np.searchsorted(free, share), mode="clip")
-        whole = free.count(WHOLE) - need * (device == WHOLE)
-        left -= need * (self._one.take(start + device) - self._one.take(start + device - share))
-        return left + self._together(row, whole)
-
-    def _row(self, cpu: Int64s, model: Int64s) -> Int64s:
-        return np.searchsorted(self._levels, cpu, side="right") * self._models + model
 
     def _each(self, row: Int64s, free: Int64s) -> Int64s:
         """What devices with so much left are worth to tasks of one GPU or less."""

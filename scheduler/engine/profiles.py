@@ -32,7 +32,7 @@ from msgspec.structs import replace
 
 from scheduler.engine import gpus, resources, scores
 from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.gpus import WHOLE, Nodes
+from scheduler.engine.gpus import WHOLE
 from scheduler.engine.scores import APART, FREE, UNIT
 from scheduler.engine.selectors import ByResource, Flags, Int32s, Int64s, Topology
 from scheduler.engine.world import PlacementRequest, World
@@ -132,8 +132,7 @@ def _unfragmented(stock: Stock, request: PlacementRequest) -> Parts:
     assert stock.gpus is not None, "where no node has GPUs, another profile counts"
     assert stock.usual is not None, "who shows GPUs says what they are usually good for"
     left = np.maximum(stock.gpus, 0)
-    nodes = Nodes(stock.capacity[0] - stock.used[0], stock.capacity[1], left, np.zeros(len(left), dtype=np.int64))
-    steps = stock.usual.spoiled(nodes, request.need[0], request.gpu_thousandths, STEP)
+    steps = stock.usual.spoiled(stock.capacity[0] - stock.used[0], left, request.need[0], request.gpu_thousandths, STEP)
     return {
         "unfragmented": np.clip(UNIT // 2 - steps * (UNIT // STEPS), 0, UNIT),
         "gpu-used": UNIT - left.sum(axis=1) * UNIT // (left.shape[1] * WHOLE),
@@ -186,7 +185,7 @@ def profile_of(world: World, request: PlacementRequest) -> Profile:
 
 def usual_work(world: World) -> UsualWork | None:
     """What GPUs are usually asked for; None where there are none."""
-    return None if world.gpus is None else UsualWork.of(world.usual, world.gpus.shape[1])
+    return None if world.gpus is None else UsualWork(world.usual, world.gpus.shape[1])
 
 
 def admitted(world: World, request: PlacementRequest) -> Flags:

@@ -9,7 +9,6 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.gpus import Nodes
 from scheduler.engine.selectors import Int64s
 
 
@@ -35,6 +34,4 @@ def utilisation(offered: Int64s, booked: Int64s) -> Utilisation | None:
 
 def fragmented(usual: UsualWork, cpu_free: Int64s, gpus_free: Int64s) -> float:
     """Thousandths of idle GPUs that a task drawn from the usual work could not use; 0 without such work."""
-    nothing = np.zeros_like(cpu_free)
-    nodes = Nodes(cpu_free, nothing, np.maximum(gpus_free, 0), nothing)
-    return float(usual.fragmented(nodes).sum()) / max(usual.tasks, 1)
+    return float(usual.fragmented(cpu_free, np.maximum(gpus_free, 0)).sum()) / max(usual.tasks, 1)

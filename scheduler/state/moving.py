@@ -12,7 +12,6 @@ from __future__ import annotations
 from typing import Final
 
 from scheduler.commands import Move, Placement
-from scheduler.engine.exchange import MOVED_PERCENT_MAX
 from scheduler.engine.profiles import FRAGMENTATION, name_of
 from scheduler.model import RestartPolicy
 from scheduler.state.books import Books
@@ -24,6 +23,8 @@ from scheduler.state.preempting import Fault, budget_fault, gpu_fault, holding, 
 from scheduler.state.results import Result
 from scheduler.state.ruling import rule_fault
 
+MOVED_PERCENT_MAX: Final = 2
+"""Percentage of the allocations on GPU nodes that may be migrated in an hour."""
 MOVES_MIN: Final = 2
 """Allowed in an hour, however small the cluster is."""
 

@@ -47,7 +47,7 @@ def bench() -> None:
     "--peers/--no-peers",
     default=True,
     show_default=True,
-    help="Measure etcd and PySyncObj in the same rounds; as root on Debian, installs what is missing.",
+    help="Measure etcd and PySyncObj in the same rounds. Missing system packages are listed, not installed.",
 )
 @click.option(
     "--out",
@@ -142,12 +142,11 @@ def _numbers(option: str, text: str, most: int) -> list[int]:
 )
 @click.option(
     "--policy",
-    default="fgd",
+    default="fragmentation",
     show_default=True,
-    help="fgd (least new fragmentation), binpack (best fit), spread, balanced or random; with -moves behind it, as in "
-    "fgd-moves, up to 2 % of the tasks are moved to make room.",
+    help="Placement profile: fragmentation (or fgd), binpack, spread or balanced.",
 )
-@click.option("--seeds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Orders of arrival.")
+@click.option("--seeds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Orders of arrival.")
 @output_option
 def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
     """How much of a cluster's GPUs a placement policy can give away, on lists in the form of Alibaba's openb trace.
@@ -161,7 +160,7 @@ def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
     if policy not in POLICIES:
         raise UsageError(f"--policy {policy} is not known", hint=f"one of {', '.join(POLICIES)}")
     lists = read_lists(nodes, pods)
-    progress(f"{len(lists.tasks)} tasks listed for {len(lists.nodes.cpu)} nodes, {seeds} seeds of a second or two each")
+    progress(f"{len(lists.tasks)} tasks listed for {len(lists.nodes)} nodes, {seeds} seeds")
     result = run_bench(lists, policy, seeds)
     others = published(pods)
     if output == "json":

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from cluster.aiohttp_network import AiohttpNetwork
+from cluster.streams import StreamLimits
 from raft.messages import COMMAND, NOOP, Entry
 from skerry import bench_raft
 from skerry.bench_cluster import Cluster, Strike
 from skerry.bench_raft import ratio, run_bench
 from skerry.bench_table import markdown_table
 from skerry.bench_values import Values, write
+from skerry.stream import open_stream
 
 
 async def test_a_short_run_gives_every_figure_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def no_profile(*_: Any) -> dict[str, dict[str, float]]:
-        return {}
-
     monkeypatch.setattr(bench_raft, "QUIET_PATIENCE_S", 0.0)
-    monkeypatch.setattr(bench_raft, "_profile", no_profile)
     result = await run_bench(runs=1, seconds=0.3, outstanding=[16, 1], strikes=0)
     assert set(result) == {"environment", "runs", "peers", "results", "ratios"}
     for name in ("disk_p50_ms", "commits_per_s_1", "p99_ms_16", "loop_p99_ms_16", "stream_per_s_16", "reads_per_s_64"):
@@ -39,6 +37,17 @@ async def test_a_cluster_goes_on_after_every_way_to_lose_its_leader(tmp_path: Pa
         for strike in (Strike.CUT, Strike.STOP):
             assert 0 < await cluster.failover_ms(strike) < 15_000
         await cluster.leader()
+
+
+async def test_stream_has_production_limits_routing_and_validation(tmp_path: Path) -> None:
+    async with Cluster(tmp_path) as cluster, AiohttpNetwork().client() as client:
+        stream = await open_stream(client, cluster.apis[await cluster.leader()], cluster.token)
+        try:
+            assert stream._credits == StreamLimits().calls_max
+            assert (await stream.call("PUT", "/v1/values/key", b"not JSON")).status == 400
+            assert (await stream.call("PUT", "/v1/unknown", b'{"value": "x"}')).status == 404
+        finally:
+            await stream.close()
 
 
 def test_a_ratio_is_of_medians_and_its_range_of_rounds() -> None:

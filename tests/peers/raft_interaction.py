@@ -38,7 +38,7 @@ def interaction_cases(tiers: dict[str, dict[str, list[Case]]]) -> tuple[list[Cas
 
 
 def _play(name: str, steps: list[Case], portable: bool, results: list[Case], differs: list[Case]) -> None:
-    world, first = World(), ""
+    world = World()
     for step in steps:
         key, expected = f"{name}:{step.get('line')}", step.get("state", {})
         try:
@@ -48,9 +48,8 @@ def _play(name: str, steps: list[Case], portable: bool, results: list[Case], dif
             problem = f"{type(error).__name__}: {error}"
             results.append({"id": key, "ok": False, "expected": expected, "got": problem})
             continue
-        reason = _reason(world, differences) or (first and f"follows from {first}")
+        reason = _reason(world, differences)
         if differences and (reason or (not portable and _is_pace(differences))):
-            first = first or key
             differs.append({"case": key, "reason": reason or PACE})
         elif expected:
             results.append({"id": key, "ok": not differences, "expected": expected, "got": got})

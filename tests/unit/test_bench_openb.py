@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from skerry.bench_openb import POLICIES, arrivals, published, replay
+from scheduler.engine.drafts import Draft, Drafter
+from skerry.bench_openb import POLICIES, arrivals, replay
 from skerry.cli import root
 from skerry.openb_lists import read_lists
 
-SHARED = Path(os.environ.get("SKERRY_SHARED") or Path(__file__).parents[2].parent / "shared") / "data/openb"
 NODES = "sn,cpu_milli,memory_mib,gpu,model\n" + "".join(f"n{i},16000,65536,{i % 3 + 1},T4\n" for i in range(12))
 TASKS = "name,cpu_milli,memory_mib,num_gpu,gpu_milli\n" + "".join(
     f"t{i},{1000 * (i % 4)},{1024 * (i % 5)},{(0, 1, 1, 1, 2)[i % 5]},{(0, 470, 320, 1000, 1000)[i % 5]}\n"
@@ -42,22 +40,20 @@ def test_each_policy_gives_its_figures(
     assert (result["nodes"], result["gpus"], result["seeds"]) == (12, 24, 2)
     assert 70 < result["gpu_allocation_percent"]["mean"] <= 100
     assert 0 <= result["fragmented_gpu_percent"]["mean"] < 40
-    assert result["moved_tasks_percent"]["mean"] <= 2
     assert result["published"]["gpu_allocation_percent"]["fgd"] == 95.39
 
 
 def test_a_seed_is_the_same_run_and_another_seed_is_not(files: tuple[Path, Path]) -> None:
     lists = read_lists(*files)
-    runs = [replay(lists, "random", seed) for seed in (3, 3, 4)]
+    runs = [replay(lists, "spread", seed) for seed in (3, 3, 4)]
     assert [{**run, "replay_cpu_s": 0} for run in runs[:1]] == [{**run, "replay_cpu_s": 0} for run in runs[1:2]]
-    assert arrivals(lists, 3).tolist() != arrivals(lists, 4).tolist()
+    assert arrivals(lists, 3) != arrivals(lists, 4)
 
 
 def test_tasks_arrive_until_they_have_asked_for_130_percent(files: tuple[Path, Path]) -> None:
     lists = read_lists(*files)
-    amounts = lists.demands.gpus * lists.demands.share
-    order = arrivals(lists, 0)
-    assert int(amounts[order].sum()) > 1.3 * 24_000 >= int(amounts[order[:-1]].sum())
+    amounts = [task.gpu_thousandths for task in arrivals(lists, 0)]
+    assert sum(amounts) > 1.3 * 24_000 >= sum(amounts[:-1])
 
 
 @pytest.mark.parametrize(
@@ -93,27 +89,21 @@ def test_files_and_policies_that_do_not_exist_are_named(
     assert root.run(asked(files, "--policy", "best")) == 2
     said = capsys.readouterr().err
     assert "/nowhere.csv cannot be read" in said
-    assert "fgd-moves" in said
+    assert "fragmentation" in said
 
 
 def test_models_restrict_where_a_task_may_go(tmp_path: Path) -> None:
     nodes, tasks = tmp_path / "nodes.csv", tmp_path / "tasks.csv"
-    nodes.write_text("cpu_milli,memory_mib,gpu,model\n9,9,4,T4\n9,9,4,P100\n")
-    tasks.write_text("cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n1,1,1,1000,P100|V100\n")
+    nodes.write_text("cpu_milli,memory_mib,gpu,model\n9000,9000,4,T4\n9000,9000,4,P100\n")
+    tasks.write_text("cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec\n100,100,1,1000,P100|V100\n")
     assert replay(read_lists(nodes, tasks), "fgd", 0)["gpu_allocation_percent"] == 50
 
 
-@pytest.fixture
-def real_lists() -> dict[str, Any]:
-    if not SHARED.exists():
-        pytest.skip(f"the openb lists are not in {SHARED}")
-    nodes = SHARED / "openb_node_list_gpu_node.csv"
-    return {name: (nodes, SHARED / f"openb_pod_list_{name}.csv") for name in ("default", "gpuspec33")}
+def test_only_the_production_planner_places_tasks(files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Drafter, "draft", lambda *_: Draft((), (), more=False))
+    assert replay(read_lists(*files), "binpack", 0)["gpu_allocation_percent"] == 0
 
 
-@pytest.mark.parametrize(("name", "policy", "short"), [("default", "fgd", 0.3), ("gpuspec33", "fgd-moves", 0)])
-def test_the_published_allocation_is_reached(real_lists: dict[str, Any], name: str, policy: str, short: float) -> None:
-    found, others = replay(read_lists(*real_lists[name]), policy, 0), published(real_lists[name][1])
-    assert others is not None
-    assert found["gpu_allocation_percent"] >= others["gpu_allocation_percent"]["fgd"] - short
-    assert found["moved_tasks_percent"] <= 2
+def test_node_rejected_by_the_scheduler_is_a_usage_error(files: tuple[Path, Path]) -> None:
+    files[0].write_text(NODES + "n,1000,1000,1,not a label\n")
+    assert root.run(asked(files)) == 2

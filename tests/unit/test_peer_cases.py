@@ -238,6 +238,15 @@ def test_so_is_one_in_who_hears_of_a_change_and_when(change: str, among: list[in
     assert ([each["reason"] for each in differs], results) == ([COUNTS_AT_ONCE], [])
 
 
+def test_intended_difference_does_not_excuse_a_later_mismatch() -> None:
+    removal = step(4, "propose-conf-change", 1, given="r1", v1="true")
+    intended = step(5, "stabilize", state={"1": {"role": "leader", "lead": 1, "commit": 6}})
+    wrong = step(6, "stabilize", state={"2": {"term": 99}})
+    results, differs = judged({"portable": {"one": [THREE, *LED, removal, intended, wrong]}})
+    assert [each["reason"] for each in differs] == [STEPS_DOWN]
+    assert [each["ok"] for each in results] == [False]
+
+
 def test_what_is_not_known_fails_with_a_clear_word(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files: list[tuple[Any, str]] = [
         ({"portable": {"one": [step(7, "jump", 1), step(8, "campaign", 9)]}}, "there is no command 'jump'"),
