@@ -150,7 +150,7 @@ class _Cluster:
         return utilisation.fragmented(usual, world.capacity[0] - world.used[0], world.gpus)
 
     def _apply(self, command: commands.Command) -> None:
-        result = self._state.apply(self._state.index + 1, 1, commands.encode(command))
+        result = self._state.apply(self._state.index + 1, 1, commands.encode(command, commands.RULES))
         if not result.ok:
             raise UsageError(
                 f"The scheduler rejected the trace: {result.message}", hint="check the values in both lists"

@@ -100,7 +100,7 @@ class Bench:
 
     def apply(self, command: commands.Command) -> Any:
         """One committed command."""
-        return self.state.apply(self.state.index + 1, 1, commands.encode(command))
+        return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
 
     async def fill(self, waves: Iterable[Sequence[ResolvedJob]]) -> None:
         """Submit each wave and wait until all of it is placed."""

@@ -14,11 +14,6 @@ from scheduler.engine.selectors import NODE_NAME, Flags, Int64s, LabelIndex, fir
 from scheduler.model import NodeTerm, Requirement, WeightedNodeTerm
 
 
-def named(names: Sequence[str], wanted: str) -> Flags:
-    """Which nodes have the name that is asked for; all of them when none is."""
-    return np.array([not wanted or name == wanted for name in names], dtype=bool)
-
-
 def in_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Flags:
     """The nodes of one term; none for an empty term or one that cannot be understood."""
     count = len(names)
@@ -48,11 +43,6 @@ def preferred(terms: Sequence[WeightedNodeTerm], names: Sequence[str], labels: L
     for weighted in terms:
         total += weighted.weight * in_term(weighted.preference, names, labels)
     return total
-
-
-def fault(terms: Sequence[WeightedNodeTerm]) -> str:
-    """Why preferred terms cannot be understood, "" when they can; those that weigh nothing are not read."""
-    return next((why for each in terms if each.weight and (why := _term_fault(each.preference))), "")
 
 
 def _term_fault(term: NodeTerm) -> str:

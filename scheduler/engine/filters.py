@@ -56,9 +56,7 @@ def counted(verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
 
 def port_free(world: World, ports: Sequence[int]) -> Flags:
     """Where every port is free."""
-    wanted = dict.fromkeys(ports)
-    held = {host_ports.port_of(port): holders for port in wanted if (holders := world.ports.get(port))}
-    return host_ports.free([host_ports.port_of(port) for port in wanted], held, len(world))
+    return host_ports.free(ports, world.ports, len(world))
 
 
 def gpu_free(world: World, thousandths: int) -> Flags:

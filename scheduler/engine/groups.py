@@ -72,8 +72,6 @@ class Group(Struct, frozen=True, gc=False):
     counts: Mapping[int, int]
     """Node slot → how many run there."""
     rules: Neighbours = Neighbours()
-    ending: bool = False
-    """They are being stopped: spreading no longer counts them."""
 
     def marks(self) -> list[Hashable]:
         """By which the group can be found: its labels, `RULED`, and whom it has to be apart from (`against`)."""

@@ -20,9 +20,6 @@ from scheduler.units import whole_number
 HARD: Final = (TaintEffect.NO_SCHEDULE, TaintEffect.NO_EXECUTE)
 """Effects that keep new work away altogether."""
 
-CORDONED: Final = Taint("node.kubernetes.io/unschedulable", "", TaintEffect.NO_SCHEDULE)
-"""What a cordon is to tolerations."""
-
 
 def tolerates(toleration: Toleration, taint: Taint) -> bool:
     """Whether one toleration matches one taint.
@@ -67,11 +64,6 @@ def untolerated(
     Unlike in Kubernetes, work does not begin where it would have to leave again: it might, over and over.
     """
     return [taint for taint in taints if taint.effect in effects and tolerated_s(tolerations, taint) < inf]
-
-
-def schedulable(cordoned: Flags, tolerations: Sequence[Toleration]) -> Flags:
-    """Which nodes take new work: those that are not cordoned, unless that is tolerated as a taint."""
-    return np.ones(len(cordoned), dtype=bool) if is_tolerated(tolerations, CORDONED) else ~cordoned
 
 
 def selected(selector: Sequence[tuple[str, str]], labels: Mapping[tuple[str, str], Holders], count: int) -> Flags:

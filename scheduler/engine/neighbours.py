@@ -12,7 +12,7 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine.groups import Crowd, Group, Question, Sieve, Weigh, against, label_of
-from scheduler.engine.selectors import Flags, Int64s, Topology, matches, selector_fault
+from scheduler.engine.selectors import Flags, Int64s, Topology, matches
 from scheduler.model import Neighbours, NeighbourTerm
 
 Namespaces = Callable[[str], Mapping[str, str] | None]
@@ -33,34 +33,6 @@ class Neighbourhood(Struct, frozen=True):
     topology: Topology
     crowd: Crowd
     namespaces: Namespaces
-
-
-def fault(rules: Neighbours) -> str:
-    """Why the rules cannot be understood, "" when they can."""
-    return next((why for terms in _lists(rules) if (why := _fault_of(terms))), "")
-
-
-def understood(rules: Neighbours) -> Neighbours:
-    """Rules of a workload that runs already: a list of terms of which one has a fault says nothing."""
-    near, apart, rather_near, rather_apart = (not _fault_of(terms) for terms in _lists(rules))
-    return Neighbours(
-        rules.near if near else (),
-        rules.apart if apart else (),
-        rules.rather_near if rather_near else (),
-        rules.rather_apart if rather_apart else (),
-    )
-
-
-def _lists(rules: Neighbours) -> Iterable[Sequence[NeighbourTerm]]:
-    yield rules.near
-    yield rules.apart
-    for weighted in (rules.rather_near, rules.rather_apart):
-        yield [each.pod_affinity_term for each in weighted]
-
-
-def _fault_of(terms: Sequence[NeighbourTerm]) -> str:
-    selectors = (selector for term in terms for selector in (term.label_selector, term.namespace_selector))
-    return next((why for selector in selectors if (why := selector_fault(selector))), "")
 
 
 def means(term: NeighbourTerm, owner: str, namespace: str, labels: Mapping[str, str], known: Namespaces) -> bool:
@@ -158,19 +130,16 @@ def unopposed(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
     return found
 
 
-def liking(new: Newcomer, here: Neighbourhood, required_weight: int = 1) -> Int64s:
+def liking(new: Newcomer, here: Neighbourhood) -> Int64s:
     """How much newcomer and neighbours prefer each node: weights of what is liked less those of what is not.
 
-    Args:
-        new: the newcomer.
-        here: what is there.
-        required_weight: of what neighbours require of those near them, and which a newcomer may please.
+    A neighbour's required affinity for the newcomer has weight 1.
     """
     total = np.zeros(len(here.topology), dtype=np.int64)
     for key in dict.fromkeys(term.topology_key for _, term in _own_and_theirs(new, here.crowd)):
-        weigh = _weighed(new, key, here.namespaces, required_weight)
+        weigh = _weighed(new, key, here.namespaces)
         place = here.topology.domains(key)
-        tally = here.crowd.tally(Question(("liked", id(new), key, required_weight), new, weigh), place)
+        tally = here.crowd.tally(Question(("liked", id(new), key), new, weigh), place)
         total += here.crowd.sums(tally)[place]
     return total
 
@@ -201,7 +170,7 @@ def _opposed(new: Newcomer, key: str, known: Namespaces) -> Weigh:
     )
 
 
-def _weighed(new: Newcomer, key: str, known: Namespaces, required_weight: int) -> Weigh:
+def _weighed(new: Newcomer, key: str, known: Namespaces) -> Weigh:
     """The sum of terms over `key` of the newcomer that mean a group, and of the group that mean the newcomer."""
 
     def weigh(group: Group) -> int:
@@ -209,7 +178,7 @@ def _weighed(new: Newcomer, key: str, known: Namespaces, required_weight: int) -
         for weight, term in _preferring(new.rules):
             if term.topology_key == key and means(term, new.namespace, group.namespace, group.labels, known):
                 total += weight
-        theirs = [*_preferring(group.rules), *((required_weight, term) for term in group.rules.near)]
+        theirs = [*_preferring(group.rules), *((1, term) for term in group.rules.near)]
         for weight, term in theirs:
             if term.topology_key == key and means(term, group.namespace, new.namespace, new.labels, known):
                 total += weight

@@ -16,16 +16,6 @@ SCALE: Final = 100
 """Kubernetes' scale; the placer uses a finer one."""
 
 
-def by_highest(raw: Int64s, unit: int = SCALE, *, reverse: bool = False) -> Int64s:
-    """Shares of the highest raw score, rounded down; with `reverse` what is missing to `unit`.
-
-    Where no node has any score they are all equally good: 0, or `unit` with `reverse`.
-    """
-    highest = int(raw.max(initial=0))
-    scaled = np.zeros(len(raw), dtype=np.int64) if highest == 0 else raw * unit // highest
-    return unit - scaled if reverse else scaled
-
-
 def by_range(raw: Int64s, unit: int = SCALE) -> Int64s:
     """From 0 for the lowest to `unit` for the highest, cut off; 0 where all are alike.
 

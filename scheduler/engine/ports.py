@@ -9,21 +9,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 import numpy as np
-from msgspec import Struct
 
 from scheduler.engine.selectors import Flags, Holders, flags_of
-
-ANYWHERE: Final = "0.0.0.0"  # noqa: S104 (the wildcard as such; nothing is bound to it)
-"""Every address of the node."""
-
-
-class HostPort(Struct, frozen=True):
-    """A port of a node, at one of its addresses or at all of them."""
-
-    number: int
-    protocol: str = "TCP"
-    address: str = ANYWHERE
-
 
 _UDP: Final = 1 << 16
 
@@ -33,28 +20,14 @@ def key(number: int, protocol: str = "TCP") -> int:
     return number | _UDP if protocol == "UDP" else number
 
 
-def port_of(key: int) -> HostPort:
-    """Inverse of `key`."""
-    return HostPort(key & _UDP - 1, "UDP" if key & _UDP else "TCP")
-
-
 def shown(key: int) -> int | str:
     """As people and traces are told: 80, or "53/UDP"."""
-    port = port_of(key)
-    return port.number if port.protocol == "TCP" else f"{port.number}/{port.protocol}"
+    return f"{key ^ _UDP}/UDP" if key & _UDP else key
 
 
-def clash(one: HostPort, other: HostPort) -> bool:
-    """Whether the two cannot be open on one node at a time."""
-    if (one.number, one.protocol) != (other.number, other.protocol):
-        return False
-    return ANYWHERE in (one.address, other.address) or one.address == other.address
-
-
-def free(wanted: Sequence[HostPort], held: Mapping[HostPort, Holders], count: int) -> Flags:
-    """Which of `count` nodes hold no port that clashes with a wanted one."""
+def free(wanted: Sequence[int], held: Mapping[int, Holders], count: int) -> Flags:
+    """Return which of `count` nodes hold none of the wanted ports, given by `key`."""
     open_ = np.ones(count, dtype=bool)
-    for taken, holders in held.items():
-        if any(clash(port, taken) for port in wanted):
-            open_ &= ~flags_of(holders, count)
+    for port in wanted:
+        open_ &= ~flags_of(held.get(port, {}), count)
     return open_

@@ -6,7 +6,7 @@ Must not know: which filters decide whether the newcomer fits; that is asked.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -34,8 +34,6 @@ class Budget(Struct, frozen=True):
     namespace: str
     selector: tuple[Requirement, ...]
     allowed: int
-    disrupted: Collection[str] = ()
-    """Those whose disruption is under way, and was counted."""
 
 
 class Spare(Protocol):
@@ -130,17 +128,6 @@ def best(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candida
     return min(candidates, key=lambda candidate: _harm(candidate, running), default=None)
 
 
-def may_preempt(policy: str, priority: int, elsewhere: Collection[int]) -> bool:
-    """Whether the newcomer may preempt: not by its policy Never, nor while victims it waits for still end.
-
-    Args:
-        policy: ``Never`` or anything else.
-        priority: of the newcomer.
-        elsewhere: priorities of what ends on the node that it was promised.
-    """
-    return policy != "Never" and not any(other < priority for other in elsewhere)
-
-
 def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, int, int, int]:
     victims = [running[each] for each in candidate.victims]
     if not victims:
@@ -158,5 +145,4 @@ def _counts(budget: Budget, workload: Running) -> bool:
         and bool(workload.labels)
         and bool(budget.selector)
         and matches(budget.selector, workload.labels)
-        and workload.name not in budget.disrupted
     )

@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from scheduler.model import LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LabelSelector, Requirement
+from scheduler.model import LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, Requirement
 from scheduler.units import whole_number
 
 Flags = NDArray[np.bool_]
@@ -53,13 +53,6 @@ def first_fault(requirements: Sequence[Requirement]) -> str:
     return next((why for requirement in requirements if (why := fault(requirement))), "")
 
 
-def selector_fault(selector: LabelSelector | None) -> str:
-    """The same for a selector of workloads, whose labels are not compared as numbers."""
-    rows = () if selector is None else selector.requirements()
-    compared = (f"{row.operator} is no operator of a label selector" for row in rows if row.operator in ("Gt", "Lt"))
-    return first_fault(rows) or next(compared, "")
-
-
 def accepts(requirement: Requirement, value: str | None) -> bool:
     """Whether a label's value, None where it is missing, is what the requirement wants."""
     operator, values = requirement.operator, requirement.values
@@ -83,23 +76,6 @@ def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str
     if requirements is None:
         return False
     return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
-
-
-def narrowed(
-    selector: LabelSelector | None, labels: Mapping[str, str], alike: Sequence[str] = (), unlike: Sequence[str] = ()
-) -> LabelSelector | None:
-    """The selector of a workload with `labels`, of others that have the same there, or something else.
-
-    Args:
-        selector: whom it means otherwise; None stays nobody.
-        labels: its own.
-        alike, unlike: keys, ``matchLabelKeys`` and ``mismatchLabelKeys``; those that it does not have say nothing.
-    """
-    if selector is None:
-        return None
-    own = [Requirement(key, "In", (labels[key],)) for key in alike if key in labels]
-    other = [Requirement(key, "NotIn", (labels[key],)) for key in unlike if key in labels]
-    return LabelSelector(selector.match_labels, (*selector.match_expressions, *own, *other))
 
 
 def flags_of(holders: Holders, count: int) -> Flags:

@@ -14,17 +14,12 @@ from functools import lru_cache
 from typing import Final
 
 import numpy as np
-from msgspec.structs import replace
-from numpy.typing import NDArray
 
 from scheduler.engine.groups import Crowd, Question, Sieve, label_of
-from scheduler.engine.selectors import Flags, Int64s, Topology, matches, selector_fault
-from scheduler.model import LabelSelector, SpreadConstraint
+from scheduler.engine.selectors import Flags, Int64s, Topology, matches
+from scheduler.model import SpreadConstraint
 
 HOSTNAME: Final = "kubernetes.io/hostname"
-ZONE: Final = "topology.kubernetes.io/zone"
-WITHIN, SKEWED, UNLABELLED = 0, 1, 2
-"""What a node's verdict can be: admitted; too many there; not in a domain at all."""
 _FIXED: Final = 1 << 32
 
 
@@ -43,19 +38,6 @@ class Nodes:
         self.tolerable = tolerable
 
 
-def defaults(selector: LabelSelector) -> tuple[SpreadConstraint, ...]:
-    """What holds for the workloads of a service that say nothing of spreading."""
-    return (
-        SpreadConstraint(HOSTNAME, max_skew=3, when_unsatisfiable="ScheduleAnyway", label_selector=selector),
-        SpreadConstraint(ZONE, max_skew=5, when_unsatisfiable="ScheduleAnyway", label_selector=selector),
-    )
-
-
-def selecting(constraints: Sequence[SpreadConstraint], selector: LabelSelector) -> tuple[SpreadConstraint, ...]:
-    """The same constraints about the workloads of `selector`."""
-    return tuple(replace(each, label_selector=selector) for each in constraints)
-
-
 def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
     """Those that must hold."""
     return tuple(each for each in constraints if each.when_unsatisfiable == "DoNotSchedule")
@@ -64,11 +46,6 @@ def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...
 def soft(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
     """Those that should."""
     return tuple(each for each in constraints if each.when_unsatisfiable == "ScheduleAnyway")
-
-
-def fault(constraints: Sequence[SpreadConstraint]) -> str:
-    """Why constraints cannot be understood, "" when they can."""
-    return next((why for each in constraints if (why := selector_fault(each.label_selector))), "")
 
 
 def limits(
@@ -98,29 +75,12 @@ def limits(
     return found
 
 
-def verdicts(
-    constraints: Sequence[SpreadConstraint],
-    namespace: str,
-    labels: Mapping[str, str],
-    crowd: Crowd,
-    nodes: Nodes,
-) -> NDArray[np.uint8]:
-    """What the first hard constraint that a node breaks says of it; `WITHIN` where none is broken."""
-    found = np.full(len(nodes.topology), WITHIN, dtype=np.uint8)
-    for sieve in reversed(limits(constraints, namespace, labels, crowd, nodes)):
-        found[~sieve.everywhere()] = SKEWED
-        found[sieve.place < 0] = UNLABELLED
-    return found
-
-
 def crowding(
     constraints: Sequence[SpreadConstraint],
     namespace: str,
     crowd: Crowd,
     nodes: Nodes,
     candidates: Flags,
-    *,
-    demanding: bool = True,
 ) -> tuple[Int64s, Flags]:
     """How crowded each candidate is with its like, and which candidates count at all.
 
@@ -132,11 +92,10 @@ def crowding(
         crowd: what is there.
         nodes: all nodes.
         candidates: those that passed the filters.
-        demanding: a node that is in no domain of some constraint does not count; else it is only not scored for it.
     """
     constraints = soft(constraints)
     places = [nodes.topology.domains(each.topology_key) for each in constraints]
-    inside = _everywhere(places, len(nodes.topology)) if demanding else np.ones(len(nodes.topology), dtype=bool)
+    inside = _everywhere(places, len(nodes.topology))
     scored = candidates & inside
     total = np.zeros(len(nodes.topology), dtype=np.int64)
     for each, place in zip(constraints, places, strict=True):
@@ -198,6 +157,6 @@ def _alike(kind: str, constraint: SpreadConstraint, namespace: str) -> Question:
     return Question(
         _name(kind, constraint, namespace),
         constraint,
-        lambda group: int(group.namespace == namespace and not group.ending and _selects(constraint, group.labels)),
+        lambda group: int(group.namespace == namespace and _selects(constraint, group.labels)),
         None if label is None else [label],
     )

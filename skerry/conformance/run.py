@@ -1,99 +1,152 @@
-"""Each case asked and compared.
-
-Owns: what of an answer is compared, and the report's shape (DESIGN.md §13).
-Must not know: rules or words of Kubernetes.
-"""
+"""Run kube-scheduler test cases against the planner and report each as passed, failed or unsupported."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+import numpy as np
 
-from skerry.conformance import plugins, translate
+from scheduler.dimensions import RESOURCES
+from scheduler.engine import between, filters, scores
+from scheduler.engine.drafts import Drafter
+from scheduler.engine.flights import request_for
+from scheduler.engine.groups import Crowd, passing
+from scheduler.engine.normal import SCALE
+from scheduler.errors import JobFileError
 from skerry.conformance.schema import Case, read_case
-from skerry.conformance.translate import Scene
+from skerry.conformance.translate import NOW_MS, Cluster, Unsupported, job, missing_features
+
+FILTERS: Final = {
+    "nodeunschedulable": ("node-ready",),
+    "tainttoleration": ("taints",),
+    "nodeaffinity": ("node-selector", "node-affinity"),
+    "nodeports": ("ports",),
+    "noderesources.fit": RESOURCES,
+    "podtopologyspread": ("topology-spread",),
+    "interpodaffinity": ("affinity", "anti-affinity"),
+}
+"""The planner's filters that correspond to each plugin."""
+SCORES: Final = {
+    "tainttoleration": "untainted",
+    "nodeaffinity": "node-preference",
+    "podtopologyspread": "even-spread",
+    "interpodaffinity": "neighbour-preference",
+}
+"""The part of the planner's score that corresponds to each plugin."""
+RANKED: Final = ("tainttoleration", "nodeaffinity")
+"""The planner normalizes these scores differently, so only the ranking of the nodes is compared."""
 
 
 def report(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Every case with what was expected and what the engine says; one that cannot be read counts as failed."""
-    judged = [_judged(row) for row in rows]
-    passed = sum(row["ok"] for row in judged)
-    return {"passed": passed, "failed": len(judged) - passed, "cases": judged}
+    """Run all cases. A malformed case fails; an unsupported one is listed separately and never counts as passed."""
+    cases, unsupported = [], []
+    for row in rows:
+        try:
+            expected, got = _run(*read_case(row))
+            ok = got in expected["any_of_nodes"] if row["stage"] == "select" else expected == got
+        except Unsupported as error:
+            unsupported.append({"case": row["id"], "reason": str(error)})
+            continue
+        except (msgspec.ValidationError, ValueError, LookupError, TypeError, ArithmeticError, RecursionError) as error:
+            ok, expected, got = False, row.get("expect"), f"not understood: {error!r}"
+        cases.append({"id": row["id"], "ok": ok, "expected": expected, "got": got})
+    passed = sum(case["ok"] for case in cases)
+    return {"passed": passed, "failed": len(cases) - passed, "cases": cases, "unsupported": unsupported}
 
 
-def _judged(row: dict[str, Any]) -> dict[str, Any]:
-    try:
-        case, left_out = read_case(row)
-        expected, got = answered(case)
-    except (msgspec.ValidationError, ValueError, LookupError, TypeError, ArithmeticError, RecursionError) as error:
-        return {"id": row["id"], "ok": False, "expected": row.get("expect"), "got": f"not understood: {error!r}"}
-    ok = got in expected["any_of_nodes"] if case.stage == "select" else expected == got
-    judged = {"id": case.id, "ok": ok, "expected": expected, "got": got}
-    return {**judged, "left_out": left_out} if left_out else judged
-
-
-def answered(case: Case) -> tuple[Any, Any]:
-    """(expected, got) of one case, in one form."""
-    here = translate.scene(case)
-    if case.stage == "config":
-        return case.expect_config_error, plugins.config_faults(case)
+def _run(case: Case, unknown_fields: list[str]) -> tuple[Any, Any]:
+    """Return the expected and the actual result in the same form."""
+    if case.plugin in ("nodename", "imagelocality"):
+        raise Unsupported(f"the {case.plugin} plugin")
+    if case.plugin.startswith("noderesources.") and case.stage in ("score", "config"):
+        raise Unsupported("kube-scheduler's resource scoring strategies")
+    if missing := [*unknown_fields, *missing_features(case)]:
+        raise Unsupported(", ".join(dict.fromkeys(missing)))
     if case.expect_error:
-        return "refused", "refused" if plugins.refused(case) else "taken"
-    if case.stage == "filter" and case.plugin in plugins.FILTERS:
-        return _filtered(case, here)
-    if case.stage == "score" and case.plugin in plugins.SCORERS:
-        if why := plugins.refused(case):
-            return case.expect, f"refused: {why}"
-        scores = plugins.SCORERS[case.plugin](case, here)
-        slots = _slots(case, here)
-        return case.expect, [{"node": here.names[slot], "score": int(scores[slot])} for slot in slots]
-    if case.plugin == "preemption" and case.stage in ("dry_run", "select", "preempt"):
-        return _preempted(case, here)
+        try:
+            job("incoming", case.pod)
+        except JobFileError:
+            return "rejected", "rejected"
+        return "rejected", "admitted"
+    if not case.expect:
+        raise ValueError("the case expects nothing")
+    try:
+        cluster = Cluster(case)
+    except JobFileError as error:
+        raise Unsupported(f"rejected at admission: {error.message}") from None
+    if case.stage == "filter" and case.plugin in FILTERS:
+        return _filter(case, cluster)
+    if case.stage == "score" and case.plugin in SCORES:
+        return _score(case, cluster)
+    if case.stage in ("dry_run", "select", "preempt") and case.plugin == "preemption":
+        return _preempt(case, cluster)
     raise ValueError(f"there is no plugin {case.plugin} with a stage {case.stage}")
 
 
-def _slots(case: Case, here: Scene) -> list[int]:
-    """The node of each expectation: by name, or by position where names repeat."""
-    if len(dict.fromkeys(here.names)) < len(here):
+def _slots(case: Case, cluster: Cluster) -> list[int]:
+    """Return the node of each expectation: by name, or by position if names repeat."""
+    if len(set(cluster.names)) < len(cluster.names):
         return list(range(len(case.expect)))
-    return [here.names.index(row["node"]) for row in case.expect]
+    return [cluster.names.index(row["node"]) for row in case.expect]
 
 
-def _filtered(case: Case, here: Scene) -> tuple[Any, Any]:
-    codes = plugins.FILTERS[case.plugin](case, here)
+def _filter(case: Case, cluster: Cluster) -> tuple[Any, Any]:
+    world = cluster.state.world()
+    request = request_for(cluster.incoming, world.resources)
+    results = filters.of_nodes(world, request, world.used)
+    results += [passing(sieves, len(world)) for sieves in filters.between_workloads(world, request)]
+    passes = dict(zip(filters.filters_of(request), results, strict=True))
+    names = [*FILTERS[case.plugin], *(request.extended if case.plugin == "noderesources.fit" else ())]
     expected, got = [], []
-    for slot, row in zip(_slots(case, here), case.expect, strict=True):
-        wanted = {name: row[name] for name in ("node", "feasible", "code") if row.get(name) is not None}
-        answer: dict[str, Any] = {"node": here.names[slot], "feasible": codes[slot] is None}
-        if "code" in wanted:
-            answer["code"] = codes[slot]
+    for slot, row in zip(_slots(case, cluster), case.expect, strict=True):
+        failed = [name for name in names if not passes[name][slot]]
+        expected.append({"node": row["node"], "feasible": row["feasible"]})
+        got.append({"node": row["node"], "feasible": not failed})
         if row.get("insufficient") is not None:
-            wanted["insufficient"] = sorted(row["insufficient"], key=lambda short: str(short["resource"]))
-            answer["insufficient"] = plugins.insufficient(case, here, slot)
-        expected.append(wanted)
-        got.append(answer)
+            expected[-1]["insufficient"] = sorted(each["resource"] for each in row["insufficient"])
+            got[-1]["insufficient"] = sorted("pods" if name == "pids" else name for name in failed)
     return expected, got
 
 
-def _preempted(case: Case, here: Scene) -> tuple[Any, Any]:
-    def names(victims: Sequence[int]) -> list[str]:
-        return sorted(here.existing[victim][1].name for victim in victims)
+def _score(case: Case, cluster: Cluster) -> tuple[Any, Any]:
+    world = cluster.state.world()
+    request, nodes = request_for(cluster.incoming, world.resources), filters.ground(world)
+    parts = {
+        "untainted": scores.untainted(world, request),
+        **between.of_nodes(nodes, request, scores.UNIT),
+        **between.of_workloads(nodes, request, world.crowd or Crowd(), np.arange(len(world)) < len(case.nodes), SCALE),
+    }
+    part = parts.get(SCORES[case.plugin], np.zeros(len(world), dtype=np.int64))
 
-    if case.stage == "preempt":
-        chosen = plugins.nomination(case, here)
-        expected = {**case.expect, "victims": sorted(case.expect["victims"])}
-        if chosen is None:
-            return expected, {"nominated": None, "victims": []}
-        return expected, {"nominated": here.names[chosen.slot], "victims": names(chosen.victims)}
-    found = plugins.candidates(case, here, list(range(here.candidates)))
+    def rows(values: list[int]) -> list[dict[str, Any]]:
+        key = "score"
+        if case.plugin in RANKED:
+            key, values = "rank", [1 + sum(other > value for other in values) for value in values]
+        return [{"node": row["node"], key: value} for row, value in zip(case.expect, values, strict=True)]
+
+    return rows([row["score"] for row in case.expect]), rows(part[_slots(case, cluster)].tolist())
+
+
+def _preempt(case: Case, cluster: Cluster) -> tuple[Any, Any]:
+    candidates = range(len(case.nodes))
+    if case.stage == "dry_run":
+        plans = [_plan(cluster, [slot]) for slot in candidates]
+        expected = {row["node"]: sorted(row["victims"]) for row in case.expect["candidates"]}
+        return expected, {node: victims for node, victims in plans if victims}
+    node, victims = _plan(cluster, candidates)
     if case.stage == "select":
-        best = plugins.best_of(here, found)
-        return case.expect, None if best is None else here.names[best.slot]
-    got = [
-        {"node": here.names[each.slot], "victims": names(each.victims), "pdbViolations": each.violations}
-        for each in found
-    ]
-    rows = [{**row, "victims": sorted(row["victims"])} for row in case.expect["candidates"]]
-    return sorted(rows, key=lambda row: str(row["node"])), sorted(got, key=lambda row: str(row["node"]))
+        return case.expect, node
+    return {**case.expect, "victims": sorted(case.expect["victims"])}, {"nominated": node, "victims": victims}
+
+
+def _plan(cluster: Cluster, slots: Sequence[int]) -> tuple[str | None, list[str]]:
+    """Run the planner with only these nodes connected. Return the node on which it preempts, and the victims."""
+    names = cluster.state.world().names
+    absent = [name for slot, name in enumerate(names) if slot not in slots]
+    for placement in Drafter(cluster.state).draft(NOW_MS, absent=absent).placements:
+        if placement.victims:
+            victims = sorted(cluster.pods[allocation] for allocation, _ in placement.victims)
+            return cluster.names[names.index(placement.node)], victims
+    return None, []

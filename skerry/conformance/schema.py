@@ -1,9 +1,7 @@
-"""A file of cases: Kubernetes' words as data.
+"""The format of a file of kube-scheduler test cases.
 
-Owns: the shape of a file.  Must not know: what a case's answer is.
-
-Labels and selectors are not checked: ones that mean nothing are what some cases are about.  A word that is not here is
-refused; a field that is not here is left out of the question, and named.  What is null counts as left out.
+Labels and selectors are not validated here, because some cases are about invalid ones. A case that sets a field which
+is not listed here is unsupported. A null value counts as omitted.
 """
 
 from __future__ import annotations
@@ -53,7 +51,7 @@ class Terms(Struct):
 
 
 class NodeAffinity(Struct):
-    """Of a pod, or added by the operator."""
+    """A pod's node affinity."""
 
     required: Terms | list[Term] | None = None
     preferred: list[WeightedTerm] = []
@@ -70,8 +68,6 @@ class PodTerm(Struct, rename="camel"):
     label_selector: Selector | None = None
     namespaces: list[str] = []
     namespace_selector: Selector | None = None
-    match_label_keys: list[str] = []
-    mismatch_label_keys: list[str] = []
 
 
 class WeightedPodTerm(Struct):
@@ -91,9 +87,9 @@ class PodAffinity(Struct):
 class Affinity(Struct, rename="camel"):
     """All three kinds."""
 
-    node: NodeAffinity | None = None
-    pod: PodAffinity | None = None
-    pod_anti: PodAffinity | None = None
+    node: NodeAffinity = field(default_factory=NodeAffinity)
+    pod: PodAffinity = field(default_factory=PodAffinity)
+    pod_anti: PodAffinity = field(default_factory=PodAffinity)
 
 
 class Spread(Struct, rename="camel"):
@@ -106,7 +102,6 @@ class Spread(Struct, rename="camel"):
     min_domains: int | None = None
     node_affinity_policy: Literal["Honor", "Ignore"] | None = None
     node_taints_policy: Literal["Honor", "Ignore"] | None = None
-    match_label_keys: list[str] = []
 
 
 class PortUse(Struct, rename="camel"):
@@ -123,8 +118,6 @@ class Container(Struct, rename="camel"):
     requests: dict[str, int] = {}
     image: str = ""
     ports: list[PortUse] = []
-    restart_policy: Literal["", "Always"] = ""
-    """Always: an init container that runs on beside those after it, a sidecar."""
 
 
 class TolerationRow(Struct, rename="camel"):
@@ -152,26 +145,15 @@ class Pod(Struct, rename="camel"):
     namespace: str = ""
     labels: dict[str, str] = {}
     node_name: str = ""
-    nominated_node_name: str = ""
     node_selector: dict[str, str] = {}
     containers: list[Container] = []
-    init_containers: list[Container] = []
-    overhead: dict[str, int] = {}
     tolerations: list[TolerationRow] = []
-    affinity: Affinity | None = None
+    affinity: Affinity = field(default_factory=Affinity)
     topology_spread: list[Spread] = []
     priority: int = 0
     preemption_policy: Literal["", "PreemptLowerPriority", "Never"] = ""
     start_time_ns: int | None = None
     """None: not started, so later than all that are."""
-    terminating: bool = False
-
-
-class Image(Struct, rename="camel"):
-    """An image on a node."""
-
-    names: list[str]
-    size_bytes: int
 
 
 class Node(Struct):
@@ -181,7 +163,6 @@ class Node(Struct):
     labels: dict[str, str] = {}
     taints: list[TaintRow] = []
     allocatable: dict[str, int] = {}
-    images: list[Image] = []
     unschedulable: bool = False
 
 
@@ -199,53 +180,14 @@ class Service(Struct):
     namespace: str | None = None
 
 
-class BudgetRow(Struct, rename="camel"):
-    """A disruption budget."""
-
-    disruptions_allowed: int
-    selector: Selector | None = None
-    namespace: str = ""
-    disrupted_pods: list[str] = []
-
-
-class Weight(Struct):
-    """A resource that a strategy looks at."""
-
-    name: str
-    weight: int
-
-
-class Point(Struct):
-    """Of a shape; the score is 0 to 10."""
-
-    utilization: int
-    score: int
-
-
-class Features(Struct):
-    """What may be switched off."""
-
-    local_storage: bool = field(default=True, name="LocalStorageCapacityIsolation")
-    overhead: bool = field(default=True, name="PodOverhead")
-    min_domains: bool = field(default=True, name="MinDomainsInPodTopologySpread")
-
-
 class Settings(Struct, rename="camel"):
     """How the rule is configured."""
 
-    resources: list[Weight] = field(default_factory=lambda: [Weight("cpu", 1), Weight("memory", 1)])
-    strategy: str = ""
-    shape: list[Point] = []
-    ignored_resources: list[str] = []
-    ignored_resource_groups: list[str] = []
-    added_affinity: NodeAffinity | None = None
     hard_pod_affinity_weight: int = 1
     namespace_selector_enabled: bool = True
     defaulting_type: Literal["List", "System"] = "System"
-    default_constraints: list[Spread] = []
     node_inclusion_policy: bool = True
     comparison_operators: bool = False
-    features: Features = field(default_factory=Features)
     filter: str | list[str] = []
 
 
@@ -264,11 +206,9 @@ class Case(Struct, kw_only=True, rename="camel"):
     existing: list[Pod] = []
     namespaces: list[NamespaceRow] = []
     services: list[Service] = []
-    pdbs: list[BudgetRow] = []
     normalized: bool = False
     expect: Any = None
     expect_error: Any = field(default=None, name="expect_error")
-    expect_config_error: list[str] = field(default=[], name="expect_config_error")
 
 
 class _Row(Struct):
@@ -291,7 +231,7 @@ def read_cases(data: bytes) -> list[dict[str, Any]]:
 
 def read_case(row: dict[str, Any]) -> tuple[Case, list[str]]:
     """One case, and the fields of it that are not known; raises msgspec.ValidationError when it is none."""
-    kept = {name: row[name] for name in ("expect", "expect_error", "expect_config_error") if row.get(name) is not None}
+    kept = {name: row[name] for name in ("expect", "expect_error") if row.get(name) is not None}
     plain = {**_plain(row), **kept}
     case = msgspec.convert(plain, Case)
     return case, list(dict.fromkeys(_unknown(plain, msgspec.to_builtins(case))))
@@ -303,7 +243,7 @@ def _unknown(given: Any, known: Any, path: str = "") -> Iterator[str]:
         for name, value in given.items():
             if name in known:
                 yield from _unknown(value, known[name], f"{path}{name}.")
-            else:
+            elif value not in ([], {}, ""):
                 yield path + name
     elif isinstance(given, list):
         for value, read in zip(given, known, strict=True):

@@ -1,254 +1,166 @@
-"""From a case's words to the engine's.
+"""Translate a kube-scheduler test case into jobs and a scheduler state.
 
-Owns: the translation.  Must not know: any rule; what a word means is the engine's.
+Every pod becomes a job file and passes through job admission. No placement rule is implemented here: a case that
+needs a feature that Skerry lacks raises `Unsupported`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, cast
+from collections.abc import Iterator
+from typing import Any, Final
 
-import numpy as np
-from msgspec import Struct
+from msgspec import to_builtins
+from msgspec.structs import replace
 
-from scheduler.engine import resources, selectors
-from scheduler.engine.groups import Crowd, Group
-from scheduler.engine.neighbours import Neighbourhood, Newcomer, understood
-from scheduler.engine.ports import ANYWHERE, HostPort
-from scheduler.engine.preemption import Budget, Running
-from scheduler.engine.selectors import Flags, Int64s, Topology, selector_fault
-from scheduler.model import (
-    LabelSelector,
-    Neighbours,
-    NeighbourTerm,
-    NodeTerm,
-    Requirement,
-    SpreadConstraint,
-    Taint,
-    TaintEffect,
-    Toleration,
-    WeightedNeighbourTerm,
-    WeightedNodeTerm,
-)
-from skerry.conformance.schema import (
-    Case,
-    Container,
-    Expression,
-    NodeAffinity,
-    Pod,
-    PodAffinity,
-    PodTerm,
-    Selector,
-    Spread,
-    Term,
-    WeightedTerm,
-)
+from scheduler import commands
+from scheduler.dimensions import STORAGE
+from scheduler.jobfile import resolve_object
+from scheduler.jobspec import PREFERRED, REQUIRED
+from scheduler.model import Capacity, NodeState, ResolvedJob, Taint, TaintEffect
+from scheduler.state import State
+from scheduler.state.jobs import JobRecord
+from skerry.conformance.schema import Affinity, Case, Pod, PodTerm
 
-STORAGE = "ephemeral-storage"
-NO_NAMESPACE = LabelSelector({}, (Requirement("any", "Exists"), Requirement("any", "DoesNotExist")))
-"""What a selector of namespaces comes to where there are none such."""
-NEVER_STARTED = 1 << 63
-"""Later than any time."""
+NOW_MS: Final = 1_000_000
+_STANDARD: Final = ("cpu", "memory", "pods", STORAGE)
 
 
-class Scene(Struct, frozen=True):
-    """A case's nodes and workloads as the engine's columns; candidates come first."""
-
-    names: list[str]
-    candidates: int
-    labels: dict[tuple[str, str], dict[int, None]]
-    taints: dict[Taint, dict[int, None]]
-    cordoned: Flags
-    capacity: dict[str, Int64s]
-    images: dict[str, dict[int, int]]
-    existing: list[tuple[int, Pod]]
-    """(node slot, workload) of those that are on a node."""
-
-    def __len__(self) -> int:
-        return len(self.names)
+class Unsupported(Exception):
+    """The case needs a feature that Skerry does not have. The message names it."""
 
 
-def scene(case: Case) -> Scene:
-    """The columns of a case."""
-    nodes = [*case.nodes, *case.infeasible_nodes]
-    slots = {node.name: slot for slot, node in enumerate(nodes)}
-    labels: dict[tuple[str, str], dict[int, None]] = {}
-    taints: dict[Taint, dict[int, None]] = {}
-    images: dict[str, dict[int, int]] = {}
-    for slot, node in enumerate(nodes):
-        for label in node.labels.items():
-            labels.setdefault(label, {})[slot] = None
-        for row in node.taints:
-            taints.setdefault(Taint(row.key, row.value, TaintEffect(row.effect)), {})[slot] = None
-        for image in node.images:
-            for name in image.names:
-                images.setdefault(name, {})[slot] = image.size_bytes
-    names = dict.fromkeys(name for node in nodes for name in node.allocatable)
-    return Scene(
-        names=[node.name for node in nodes],
-        candidates=len(case.nodes),
-        labels=labels,
-        taints=taints,
-        cordoned=np.array([node.unschedulable for node in nodes], dtype=bool),
-        capacity={
-            name: np.array([node.allocatable.get(name, 0) for node in nodes], dtype=np.int64)
-            for name in ("pods", *names)
-        },
-        images=images,
-        existing=[(slots[pod.node_name], pod) for pod in case.existing if pod.node_name in slots],
+def missing_features(case: Case) -> Iterator[str]:
+    """Yield the features that a case relies on and that no job or setting can express."""
+    pod, args = case.pod, case.args
+    for each in (pod, *case.existing):
+        if sum(bool(container.requests) for container in each.containers) > 1:
+            yield "several containers in one pod"
+        if any(port.host_ip not in ("", "0.0.0.0") for box in each.containers for port in box.ports):  # noqa: S104
+            yield "hostIP"
+    if case.services and not pod.topology_spread:
+        yield "default spread constraints from Services"
+    if case.plugin == "nodeunschedulable" and pod.tolerations:
+        yield "tolerating a cordon"
+    if args.hard_pod_affinity_weight != 1:
+        yield "hardPodAffinityWeight"
+    compares = any(row.operator in ("Gt", "Lt") for row in pod.tolerations)
+    if (compares and not args.comparison_operators) or not (
+        args.namespace_selector_enabled and args.node_inclusion_policy
+    ):
+        yield "disabled feature gates"
+    if case.stage == "score" and not case.expect_error:
+        if not case.normalized:
+            yield "scores before normalization"
+        own = pod.affinity
+        prefers = own.pod.preferred or own.pod_anti.preferred
+        if (
+            case.plugin == "interpodaffinity"
+            and not prefers
+            and any(each.affinity != Affinity() for each in case.existing)
+        ):
+            yield "scoring a pod without preferences by the affinity of existing pods"
+
+
+class Cluster:
+    """The state of a case: its nodes, its existing pods as allocations, and the incoming pod as a pending job.
+
+    Attributes:
+        names: node names in the case, by slot. Candidates come first.
+        pods: pod names in the case, by allocation ID.
+    """
+
+    def __init__(self, case: Case) -> None:
+        self.state = State()
+        nodes = [*case.nodes, *case.infeasible_nodes]
+        self.names = [node.name for node in nodes]
+        for slot, node in enumerate(nodes):
+            name = node.name if node.name and self.names.count(node.name) == 1 else f"unnamed-{slot}"
+            cpu, memory, pods, storage = (node.allocatable.get(resource, 0) for resource in _STANDARD)
+            extended = {key: amount for key, amount in node.allocatable.items() if "/" in key and amount}
+            capacity = Capacity(cpu, memory, pods, storage, extended)
+            taints = tuple(Taint(row.key, row.value, TaintEffect(row.effect)) for row in node.taints)
+            self._apply(commands.RegisterNode(name, "i1", "b1", capacity, "full", "", "", NOW_MS, node.labels, taints))
+            if node.unschedulable:
+                self._apply(commands.SetNodeState(name, NodeState.CORDONED, NOW_MS))
+        self.pods: dict[str, str] = {}
+        starts = sorted(pod.start_time_ns for pod in case.existing if pod.start_time_ns is not None)
+        for number, pod in enumerate(case.existing):
+            if pod.node_name in self.names:
+                record = self._submit(job(f"existing-{number}", pod))
+                started = len(starts) if pod.start_time_ns is None else starts.index(pod.start_time_ns)
+                # Not a plan: cases put pods on nodes where a plan would be rejected, such as full ones.
+                self.state.books.place(
+                    record, 0, self.names.index(pod.node_name), index=self.state.index, time_ms=started
+                )
+                self.pods[record.allocation(0)] = pod.name
+        self.incoming = self._submit(job("incoming", case.pod))
+
+    def _submit(self, spec: ResolvedJob) -> JobRecord:
+        self._apply(commands.SubmitJob(spec, "submit", -1, NOW_MS))
+        return self.state.books.jobs.by_id[f"{spec.workload.namespace}/{spec.workload.job}"]
+
+    def _apply(self, command: commands.Command) -> None:
+        result = self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
+        if not result.ok:
+            raise ValueError(result.message)
+
+
+def job(name: str, pod: Pod) -> ResolvedJob:
+    """Admit a pod as a job. It requests one PID, which stands in for a node's pod limit.
+
+    Raises:
+        JobFileError: admission rejects the job.
+    """
+    requests = {key: amount for container in pod.containers for key, amount in container.requests.items() if amount}
+    ports = [port for container in pod.containers for port in container.ports if port.host_port]
+    admitted = resolve_object(
+        {
+            "name": name,
+            "namespace": _namespace(pod.namespace),
+            "kind": "batch",
+            "command": ["/bin/true"],
+            "labels": pod.labels,
+            "priority": pod.priority,
+            "preemptionPolicy": pod.preemption_policy or "PreemptLowerPriority",
+            "resources": {"requests": {key: requests[key] for key in requests if key not in _STANDARD} | {"pids": 1}},
+            "ports": [
+                {"name": f"p{number}", "hostPort": port.host_port, "protocol": port.protocol or "TCP"}
+                for number, port in enumerate(ports)
+            ],
+            "nodeSelector": pod.node_selector,
+            "tolerations": [_fields(row) for row in pod.tolerations],
+            "affinity": _affinity(pod.affinity),
+            "topologySpreadConstraints": [_fields(row) for row in pod.topology_spread],
+        }
     )
+    # Cases use toy amounts, such as no CPU or two bytes, which a job file's defaults and minimums would change.
+    cpu, memory, _, storage = (requests.get(resource, 0) for resource in _STANDARD)
+    return replace(admitted, cpu_millicores=cpu, memory_bytes=memory, storage_bytes=storage)
 
 
-def needs(case: Case, pod: Pod, *, assumed: bool = False) -> dict[str, int]:
-    """What a workload takes of a node, itself included."""
-    fill = resources.with_assumed if assumed else dict
-    off = [] if case.args.features.local_storage else [STORAGE]
-    total = resources.requested(
-        [fill(container.requests) for container in pod.containers],
-        [(fill(container.requests), is_sidecar(container)) for container in pod.init_containers],
-        pod.overhead if case.args.features.overhead else {},
-    )
-    return {"pods": 1, **{name: amount for name, amount in total.items() if name not in off}}
-
-
-def used(case: Case, here: Scene, *, assumed: bool = False) -> dict[str, Int64s]:
-    """What the workloads of each node take."""
-    columns: dict[str, Int64s] = {}
-    for slot, pod in here.existing:
-        for name, amount in needs(case, pod, assumed=assumed).items():
-            columns.setdefault(name, np.zeros(len(here), dtype=np.int64))[slot] += amount
-    return columns
-
-
-def requirements(rows: Sequence[Expression]) -> tuple[Requirement, ...]:
-    """Requirements as written, also those that mean nothing."""
-    return tuple(Requirement(row.key, cast(Any, row.operator), tuple(row.values)) for row in rows)
-
-
-def selector(row: Selector | None) -> LabelSelector | None:
-    """A label selector."""
-    return None if row is None else LabelSelector(row.match_labels, requirements(row.match_expressions))
-
-
-def node_term(row: Term) -> NodeTerm:
-    """A term of node affinity."""
-    return NodeTerm(requirements(row.match_expressions), requirements(row.match_fields))
-
-
-def node_terms(row: NodeAffinity) -> list[NodeTerm] | None:
-    """Terms of which one has to hold."""
-    terms = row.required_terms()
-    return None if terms is None else [node_term(each) for each in terms]
-
-
-def weighted(rows: Sequence[WeightedTerm]) -> list[WeightedNodeTerm]:
-    """Preferred terms."""
-    return [WeightedNodeTerm(row.weight, node_term(row.term)) for row in rows]
-
-
-def tolerations(case: Case) -> list[Toleration]:
-    """Those of the pod; comparing ones count only where they are switched on."""
-    return [
-        Toleration(row.key, cast(Any, row.operator or "Equal"), row.value, cast(Any, row.effect))
-        for row in case.pod.tolerations
-        if case.args.comparison_operators or row.operator not in ("Gt", "Lt")
-    ]
-
-
-def is_sidecar(container: Container) -> bool:
-    """Whether an init container runs on beside the others."""
-    return container.restart_policy == "Always"
-
-
-def host_ports(pod: Pod) -> list[HostPort]:
-    """The host ports of a workload, as long as it runs."""
-    return [
-        HostPort(port.host_port, port.protocol or "TCP", port.host_ip or ANYWHERE)
-        for container in (*filter(is_sidecar, pod.init_containers), *pod.containers)
-        for port in container.ports
-        if port.host_port > 0
-    ]
-
-
-def constraint(case: Case, row: Spread) -> SpreadConstraint:
-    """A spread constraint; which nodes count can be said only where that is switched on."""
-    chosen = row if case.args.node_inclusion_policy else None
-    return SpreadConstraint(
-        row.topology_key,
-        row.max_skew,
-        cast(Any, row.when_unsatisfiable),
-        selectors.narrowed(selector(row.label_selector), case.pod.labels, row.match_label_keys),
-        row.min_domains if case.args.features.min_domains else None,
-        cast(Any, (chosen and chosen.node_affinity_policy) or "Honor"),
-        cast(Any, (chosen and chosen.node_taints_policy) or "Ignore"),
-    )
-
-
-def rules(case: Case, pod: Pod) -> Neighbours:
-    """What a workload asks of its neighbours."""
-    to, away = (pod.affinity.pod, pod.affinity.pod_anti) if pod.affinity else (None, None)
-    to, away = to or PodAffinity(), away or PodAffinity()
-
-    def term(row: PodTerm) -> NeighbourTerm:
-        chosen = selector(row.namespace_selector)
-        if chosen is not None and not case.args.namespace_selector_enabled:
-            chosen = NO_NAMESPACE
-        meant = selectors.narrowed(
-            selector(row.label_selector), pod.labels, row.match_label_keys, row.mismatch_label_keys
-        )
-        return NeighbourTerm(row.topology_key, meant, tuple(row.namespaces), chosen)
-
-    return Neighbours(
-        tuple(term(row) for row in to.required),
-        tuple(term(row) for row in away.required),
-        tuple(WeightedNeighbourTerm(row.weight, term(row.term)) for row in to.preferred),
-        tuple(WeightedNeighbourTerm(row.weight, term(row.term)) for row in away.preferred),
-    )
-
-
-def newcomer(case: Case) -> Newcomer:
-    """The incoming pod."""
-    return Newcomer(case.pod.namespace, case.pod.labels, rules(case, case.pod))
-
-
-def crowd(case: Case, here: Scene) -> Crowd:
-    """Each workload that is there, as a group of one."""
-    groups = {
-        str(number): Group(pod.namespace, pod.labels, {slot: 1}, understood(rules(case, pod)), pod.terminating)
-        for number, (slot, pod) in enumerate(here.existing)
+def _affinity(affinity: Affinity) -> dict[str, Any]:
+    node: dict[str, Any] = {
+        PREFERRED: [{"weight": row.weight, "preference": _fields(row.term)} for row in affinity.node.preferred]
     }
-    return Crowd(groups)
+    if (terms := affinity.node.required_terms()) is not None:
+        node[REQUIRED] = {"nodeSelectorTerms": to_builtins(terms)}
+    return {"nodeAffinity": node} | {
+        key: {
+            REQUIRED: [_pod_term(row) for row in rules.required],
+            PREFERRED: [{"weight": row.weight, "podAffinityTerm": _pod_term(row.term)} for row in rules.preferred],
+        }
+        for key, rules in (("podAffinity", affinity.pod), ("podAntiAffinity", affinity.pod_anti))
+    }
 
 
-def neighbourhood(case: Case, here: Scene) -> Neighbourhood:
-    """All that rules between workloads look at."""
-    known = {case.pod.namespace: {}, **{row.name: row.labels for row in case.namespaces}}
-    return Neighbourhood(Topology(here.labels, len(here)), crowd(case, here), known.get)
+def _pod_term(term: PodTerm) -> dict[str, Any]:
+    return _fields(term) | {"namespaces": [_namespace(name) for name in term.namespaces]}
 
 
-def running(here: Scene) -> list[Running]:
-    """The workloads that are there, as ones that may have to go."""
-    return [
-        Running(
-            pod.name,
-            pod.namespace,
-            pod.labels,
-            pod.priority,
-            NEVER_STARTED if pod.start_time_ns is None else pod.start_time_ns,
-        )
-        for _, pod in here.existing
-    ]
+def _namespace(name: str) -> str:
+    """Return a DNS label: upstream tests use namespace names that no cluster accepts."""
+    return name.lower().replace(".", "--") or "unnamed"
 
 
-def budgets(case: Case) -> list[Budget]:
-    """Disruption budgets; one whose selector cannot be understood is about nothing."""
-    return [
-        Budget(
-            row.namespace,
-            (*(selector(row.selector) or LabelSelector()).requirements(),),
-            row.disruptions_allowed,
-            tuple(row.disrupted_pods),
-        )
-        for row in case.pdbs
-        if not selector_fault(selector(row.selector))
-    ]
+def _fields(row: object) -> dict[str, Any]:
+    return {name: value for name, value in to_builtins(row).items() if value not in (None, "")}

@@ -66,7 +66,6 @@ HOLDING = [
     node("n1", allocatable={"cpu": 1000, "memory": 1000, "pods": 9}),
     node("n2", allocatable={"cpu": 1000, "memory": 1000, "pods": 9}),
 ]
-CPU_MEMORY = [{"name": "cpu", "weight": 1}, {"name": "memory", "weight": 3}]
 NEAR_WEB = {"pod": {"required": [{"labelSelector": APP, "topologyKey": "zone"}]}}
 APART_FROM_WEB = {"podAnti": {"required": [{"labelSelector": APP, "topologyKey": "zone"}]}}
 RATHER_NEAR_WEB = {"pod": {"preferred": [{"weight": 5, "term": {"labelSelector": APP, "topologyKey": "zone"}}]}}
@@ -83,32 +82,19 @@ def by_field(operator: str, *values: str, key: str = "metadata.name") -> dict[st
     return {"matchFields": [{"key": key, "operator": operator, "values": list(values)}]}
 
 
-def requiring(term: dict[str, Any]) -> dict[str, Any]:
-    return {"affinity": {"node": {"required": {"terms": [term]}}}}
-
-
 def preferring(term: dict[str, Any], weight: int = 1) -> dict[str, Any]:
     return {"affinity": {"node": {"preferred": [{"weight": weight, "term": term}]}}}
 
 
 AGED = [node("old", {"gen": "3"}), node("new", {"gen": "12"}), node("odd", {"gen": "x"}), node("none")]
 NODE_RULES = [
-    filtered("nodename", {"nodeName": "b"}, [node("a"), node("b")], [NEVER, None]),
     filtered("nodeunschedulable", {}, [node("a", unschedulable=True), node("b")], [NEVER, None]),
-    filtered(
-        "nodeunschedulable",
-        {"tolerations": [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule"}]},
-        [node("a", unschedulable=True)],
-        [None],
-    ),
     filtered("nodeaffinity", expression("In", "3", "4"), AGED, [None, NEVER, NEVER, NEVER]),
     filtered("nodeaffinity", expression("NotIn", "3"), AGED, [NEVER, None, None, None]),
     filtered("nodeaffinity", expression("Exists"), AGED, [None, None, None, NEVER]),
     filtered("nodeaffinity", expression("DoesNotExist"), AGED, [NEVER, NEVER, NEVER, None]),
     filtered("nodeaffinity", expression("Gt", "3"), AGED, [NEVER, None, NEVER, NEVER]),
     filtered("nodeaffinity", expression("Lt", "12"), AGED, [None, NEVER, NEVER, NEVER]),
-    filtered("nodeaffinity", expression("NotIn", "{bad}"), AGED, [NEVER] * 4),
-    filtered("nodeaffinity", {"affinity": {"node": {"required": {"terms": [{}]}}}}, AGED, [NEVER] * 4),
     filtered("nodeaffinity", {"nodeSelector": {"gen": "3"}}, AGED, [None, NEVER, NEVER, NEVER]),
     filtered(
         "nodeaffinity",
@@ -129,13 +115,6 @@ NODE_RULES = [
         AGED,
         [NEVER, None, None, NEVER],
     ),
-    filtered(
-        "nodeaffinity",
-        expression("Gt", "1"),
-        AGED,
-        [NEVER, None, NEVER, NEVER],
-        args={"addedAffinity": {"required": {"terms": [is_in("gen", "12")]}}},
-    ),
     scored(
         "nodeaffinity",
         {
@@ -152,12 +131,7 @@ NODE_RULES = [
         [100, 75, 0, 0],
         normalized=True,
     ),
-    filtered("nodeaffinity", requiring(by_field("NotIn", "x", key="metadata.uid")), AGED, [None] * 4),
-    filtered("nodeaffinity", requiring(by_field("Exists")), AGED, [NEVER] * 4),
     refused("nodeaffinity", preferring(by_field("Exists"))),
-    refused("nodeaffinity", {}, args={"addedAffinity": preferring(is_in("gen", "{bad}"))["affinity"]["node"]}),
-    # what weighs nothing is not read
-    scored("nodeaffinity", preferring(is_in("gen", "{bad}"), weight=0), AGED, [0] * 4),
 ]
 
 TAINTED = [
@@ -182,7 +156,6 @@ TAINT_RULES = [
     filtered(
         "tainttoleration", tolerating("Lt", "8"), TAINTED, [None, NEVER, None], args={"comparisonOperators": True}
     ),
-    filtered("tainttoleration", tolerating("Lt", "8"), TAINTED, [NEVER, NEVER, None]),
     scored("tainttoleration", {}, TAINTED, [100, 100, 0], normalized=True),
 ]
 
@@ -191,39 +164,20 @@ def opens(port: int, protocol: str = "TCP", address: str = "") -> dict[str, Any]
     return {"containers": [{"ports": [{"hostPort": port, "protocol": protocol, "hostIP": address}]}]}
 
 
-AT_80 = [on("n1", **opens(80, address="10.0.0.1")), on("n2", **opens(80, "UDP"))]
-SIDECAR = {"requests": {"cpu": 300}, "restartPolicy": "Always"}
-AT_81 = {"ports": [{"hostPort": 81}]}
+AT_80 = [on("n1", **opens(80)), on("n2", **opens(80, "UDP"))]
 AMOUNT_RULES = [
-    filtered("nodeports", opens(80), HOLDING, [NO, None], existing=AT_80),
-    filtered("nodeports", opens(80, address="10.0.0.2"), HOLDING, [None, None], existing=AT_80),
     filtered(
         "noderesources.fit",
-        {"containers": [*asks(cpu=200), *asks(cpu=200)], "initContainers": asks(cpu=500), "overhead": {"cpu": 100}},
+        {"containers": asks(cpu=600)},
         HOLDING,
         [NO, None],
         existing=[on("n1", containers=asks(cpu=401)), on("n2", containers=asks(cpu=400))],
     ),
-    # a sidecar runs on beside what starts after it, not beside what came before: 600 and 400 | 300 and 700
-    *(
-        filtered(
-            "noderesources.fit",
-            {"containers": asks(cpu=700), "initContainers": [*asks(cpu=before), SIDECAR, *asks(cpu=after)]},
-            HOLDING[:1],
-            [code],
-        )
-        for before, after, code in ((1000, 700, None), (0, 701, NO), (1001, 0, NO))
-    ),
-    filtered("noderesources.fit", {"containers": asks(cpu=701), "initContainers": [SIDECAR]}, HOLDING[:1], [NO]),
-    # its ports are taken as long as the pod runs, those of other init containers are not
-    filtered(
-        "nodeports", {"initContainers": [{**SIDECAR, **AT_81}]}, HOLDING, [NO, None], existing=[on("n1", **opens(81))]
-    ),
-    filtered("nodeports", {"initContainers": [AT_81]}, HOLDING, [None, None], existing=[on("n1", **opens(81))]),
+    filtered("nodeports", opens(80), HOLDING, [NO, None], existing=AT_80),
     case(
         "noderesources.fit",
         "filter",
-        {"containers": asks(**{"example.com/x": 2, "example.org/y": 1})},
+        {"containers": asks(**{"example.com/x": 2})},
         [node("n", allocatable={"example.com/x": 2, "pods": 1})],
         [
             {
@@ -236,95 +190,6 @@ AMOUNT_RULES = [
             }
         ],
         existing=[on("n", containers=asks(**{"example.com/x": 1}))],
-        args={"ignoredResourceGroups": ["example.org"]},
-    ),
-    # cpu 700 and 300 of 1000 free; memory: 200 MiB assumed for what does not say, more than there is.
-    scored(
-        "noderesources.LeastAllocated",
-        {"containers": asks(cpu=300, memory=500)},
-        HOLDING,
-        [55, 0],
-        existing=[on("n2", containers=asks(cpu=700))],
-        args={"resources": [{"name": "cpu", "weight": 1}, {"name": "memory", "weight": 3}]},
-    ),
-    scored(
-        "noderesources.MostAllocated",
-        {"containers": asks(cpu=300, memory=500)},
-        HOLDING,
-        [45, 62],
-        existing=[on("n2", containers=asks(cpu=700, memory=0))],
-        args={"resources": CPU_MEMORY},
-    ),
-    # a line from 0 at 0 % to 10 at 50 % and down to 4 at 100 %: cpu 60, memory 100 | cpu 40, memory 100
-    scored(
-        "noderesources.RequestedToCapacityRatio",
-        {"containers": asks(cpu=300, memory=500)},
-        HOLDING,
-        [90, 85],
-        existing=[on("n2", containers=asks(cpu=700))],
-        args={
-            "resources": CPU_MEMORY,
-            "shape": [
-                {"utilization": 0, "score": 0},
-                {"utilization": 50, "score": 10},
-                {"utilization": 100, "score": 4},
-            ],
-        },
-    ),
-    # shares 0.3 and 0.5: deviation 0.1 | 1 and 0.5: 0.25
-    scored(
-        "noderesources.balanced",
-        {"containers": asks(cpu=300, memory=500)},
-        HOLDING,
-        [90, 75],
-        existing=[on("n2", containers=asks(cpu=700))],
-        args={"resources": CPU_MEMORY},
-    ),
-    {
-        **case("noderesources.LeastAllocated", "config", {}, [], []),
-        "args": {"resources": [{"name": "cpu", "weight": 0}, {"name": "memory", "weight": 101}]},
-        "expect_config_error": ["resources[0].weight", "resources[1].weight"],
-    },
-    # shares 0.1 and 0.8 are 0.35 from their mean; 65 is a hair more than what floats leave of it
-    scored("noderesources.balanced", {"containers": asks(cpu=100, memory=800)}, HOLDING[:1], [64]),
-    # cpu and memory weigh the same unless it is said otherwise: 70 and 50
-    scored("noderesources.LeastAllocated", {"containers": asks(cpu=300, memory=500)}, HOLDING[:1], [60]),
-    scored(
-        "noderesources.fit",
-        {"containers": asks(cpu=300, memory=500)},
-        HOLDING[:1],
-        [40],
-        args={"strategy": "MostAllocated"},
-    ),
-    # a quarter of 1 PiB
-    *(
-        scored(
-            "noderesources.fit",
-            {"containers": asks(**{"ephemeral-storage": 1 << 48})},
-            [node("vast", allocatable={"ephemeral-storage": 1 << 50})],
-            [score],
-            args={"strategy": strategy, "resources": [{"name": "ephemeral-storage", "weight": 1}]},
-        )
-        for strategy, score in (("LeastAllocated", 75), ("MostAllocated", 25))
-    ),
-    {
-        **case("noderesources.balanced", "config", {}, [], []),
-        "args": {"resources": CPU_MEMORY},
-        "expect_config_error": ["resources[1].weight"],
-    },
-    # 511.5 MiB count of 511.5 + 23 (half the nodes have it)
-    scored(
-        "imagelocality",
-        {"containers": [{"image": "repo/x"}]},
-        [node("n1", images=[{"names": ["repo/x:latest"], "sizeBytes": 1023 << 20}]), node("n2")],
-        [50, 0],
-    ),
-    # init containers need their images too: 1000 MiB on half of the nodes, less 23, of 2000
-    scored(
-        "imagelocality",
-        {"containers": [{"image": "repo/y"}], "initContainers": [{"image": "repo/x"}]},
-        [node("n1", images=[{"names": ["repo/x:latest"], "sizeBytes": 1000 << 20}]), node("n2")],
-        [24, 0],
     ),
 ]
 
@@ -335,11 +200,7 @@ def apart_from(selector: dict[str, Any], **more: Any) -> dict[str, Any]:
     return {"podAnti": {"required": [{"labelSelector": selector, "topologyKey": "zone", **more}]}}
 
 
-def expects(operator: str, *values: str, key: str = "app") -> dict[str, Any]:
-    return {"matchExpressions": [{"key": key, "operator": operator, "values": list(values)}]}
-
-
-RIVALS = [on("a1", labels=WEB), on("a2", labels=WEB, terminating=True), on("b1", labels={"app": "db"})]
+RIVALS = [on("a1", labels=WEB), on("b1", labels={"app": "db"})]
 RACKED = [node("x1", {"zone": "a", "rack": "1"}), node("x2", {"zone": "a"}), node("y1", {"zone": "b", "rack": "2"})]
 BY_RACK = {"topologyKey": "rack", "maxSkew": 5, "labelSelector": APP, "whenUnsatisfiable": "DoNotSchedule"}
 BETWEEN = [
@@ -395,53 +256,6 @@ BETWEEN = [
         existing=[on("a1", labels=WEB), on("a2", labels=WEB), on("b1", labels=WEB)],
         normalized=True,
     ),
-    # two domains of hosts, ln(4)·2 + 2 and 0 + 2
-    scored(
-        "podtopologyspread",
-        {"labels": WEB},
-        [node("h1", {"kubernetes.io/hostname": "h1"}), node("h2", {"kubernetes.io/hostname": "h2"})],
-        [50, 100],
-        existing=[on("h1", labels=WEB), on("h1", labels=WEB)],
-        services=[{"selector": WEB}],
-        args={"defaultingType": "System"},
-        normalized=True,
-    ),
-    # a service of another namespace says nothing of the pod
-    scored(
-        "podtopologyspread",
-        {"labels": WEB, "namespace": "x"},
-        [node("h1", {"kubernetes.io/hostname": "h1"}), node("h2", {"kubernetes.io/hostname": "h2"})],
-        [0, 0],
-        existing=[on("h1", labels=WEB, namespace="x")] * 9,
-        services=[{"selector": WEB, "namespace": "y"}],
-        args={"defaultingType": "System"},
-    ),
-    # by its own revision alone; a key that the pod does not have says nothing
-    *(
-        filtered(
-            "podtopologyspread",
-            {
-                "labels": {**WEB, "revision": "2"},
-                "topologySpread": [{**EVENLY, "matchLabelKeys": keys, "whenUnsatisfiable": "DoNotSchedule"}],
-            },
-            ZONED,
-            codes,
-            existing=[on("a1", labels={**WEB, "revision": "1"}), on("b1", labels={**WEB, "revision": "2"})] * 2
-            + [on("a1", labels=WEB)],
-        )
-        for keys, codes in ((["revision"], [None, None, NO, NEVER]), (["shard"], [NO, NO, None, NEVER]))
-    ),
-    *(
-        filtered(
-            "interpodaffinity",
-            {"labels": {"app": "web", "tenant": "t"}, "affinity": apart_from(APP, **{keys: ["tenant", "shard"]})},
-            ZONED,
-            codes,
-            existing=[on("a1", labels={**WEB, "tenant": "t"}), on("b1", labels={**WEB, "tenant": "u"})],
-        )
-        for keys, codes in (("matchLabelKeys", [NO, NO, None, None]), ("mismatchLabelKeys", [None, None, NO, None]))
-    ),
-    filtered("podtopologyspread", {"topologySpread": [FAULTY]}, ZONED, ["Error"] * 4),
     refused("podtopologyspread", {"topologySpread": [{**FAULTY, "whenUnsatisfiable": "ScheduleAnyway"}]}),
     filtered("interpodaffinity", {"affinity": NEAR_WEB}, ZONED, [None, None, NEVER, NEVER], existing=RIVALS),
     filtered("interpodaffinity", {"affinity": NEAR_WEB, "labels": WEB}, ZONED, [None, None, None, NEVER]),
@@ -456,63 +270,10 @@ BETWEEN = [
     ),
     filtered(
         "interpodaffinity",
-        {
-            "namespace": "x",
-            "affinity": {
-                "podAnti": {
-                    "required": [
-                        {
-                            "labelSelector": APP,
-                            "topologyKey": "zone",
-                            "namespaceSelector": {"matchLabels": {"team": "t"}},
-                        }
-                    ]
-                }
-            },
-        },
-        ZONED,
-        [NO, NO, None, None],
-        existing=[{**row, "namespace": row["nodeName"]} for row in RIVALS],
-        namespaces=[{"name": "a1", "labels": {"team": "t"}}, {"name": "x"}],
-    ),
-    filtered(
-        "interpodaffinity",
-        {"affinity": {"pod": {"required": [{"labelSelector": is_in("app", "{bad}"), "topologyKey": "zone"}]}}},
-        ZONED,
-        [NEVER] * 4,
-    ),
-    filtered("interpodaffinity", {"affinity": apart_from(expects("Gt", "1"))}, ZONED, [NEVER] * 4),
-    # what runs already with rules that mean nothing is in nobody's way
-    filtered(
-        "interpodaffinity",
-        {"labels": WEB},
-        ZONED,
-        [None] * 4,
-        existing=[on("a1", affinity=apart_from(expects("NotIn", "{bad}")))],
-    ),
-    # a namespace that is not there is not one without a team
-    filtered(
-        "interpodaffinity",
-        {"affinity": apart_from(APP, namespaceSelector=expects("DoesNotExist", key="team"))},
-        ZONED,
-        [NO, NO, None, None],
-        existing=[on("a1", labels=WEB, namespace="x"), on("b1", labels=WEB, namespace="y")],
-        namespaces=[{"name": "x"}],
-    ),
-    filtered(
-        "interpodaffinity",
         {"affinity": apart_from(APP, namespaceSelector={})},
         ZONED,
         [NO, NO, None, None],
         existing=[on("a1", labels=WEB, namespace="y")],
-    ),
-    filtered(
-        "interpodaffinity",
-        {"affinity": apart_from(APP, namespaceSelector={})},
-        ZONED,
-        [None] * 4,
-        existing=[on("a1", labels=WEB)],
-        args={"namespaceSelectorEnabled": False},
     ),
     # 29 of 100 are 28.999…
     scored(
@@ -599,17 +360,6 @@ PREEMPTION = [
         existing=[held("n1", "low", 501, 1), held("n2", "small", 500, 1)],
         args=BY_FIT,
     ),
-    # Only one of the two may be disrupted, so the second of them, the less important, is spared first.
-    case(
-        "preemption",
-        "dry_run",
-        PREEMPTING,
-        HOLDING[:1],
-        {"candidates": [{"node": "n1", "victims": ["low"], "pdbViolations": 0}]},
-        existing=FULL,
-        args=BY_FIT,
-        pdbs=[{"selector": {"matchLabels": WEB}, "disruptionsAllowed": 1}],
-    ),
     case("preemption", "select", PREEMPTING, HOLDING, {"any_of_nodes": ["n2"]}, existing=FULL, args=BY_FIT),
     case(
         "preemption",
@@ -629,44 +379,6 @@ PREEMPTION = [
         {"any_of_nodes": ["n2"]},
         existing=[held("n1", "old", 900, 0, startTimeNs=7), held("n2", "new", 900, 0)],
         args=BY_FIT,
-    ),
-    # the most important victim counts, also where those that a budget would not allow are spared first
-    case(
-        "preemption",
-        "select",
-        {**PREEMPTING, "containers": asks(cpu=1000)},
-        HOLDING,
-        {"any_of_nodes": ["n2"]},
-        existing=[held("n1", "a", 500, 1, labels=WEB), held("n1", "b", 500, 5), held("n2", "c", 900, 3, labels=WEB)],
-        args=BY_FIT,
-        pdbs=[{"selector": {"matchLabels": WEB}, "disruptionsAllowed": 0}],
-    ),
-    # a budget for nothing that can be understood protects nothing
-    case(
-        "preemption",
-        "dry_run",
-        PREEMPTING,
-        HOLDING[:1],
-        {"candidates": [{"node": "n1", "victims": ["only"], "pdbViolations": 0}]},
-        existing=[held("n1", "only", 900, 0, labels=WEB)],
-        args=BY_FIT,
-        pdbs=[{"selector": expects("NotIn", "{bad}"), "disruptionsAllowed": 0}],
-    ),
-    # It waits for what ends on the node it was promised, unless that can no longer take it.
-    *(
-        case(
-            "preemption",
-            "preempt",
-            {**PREEMPTING, "nominatedNodeName": "n1"},
-            [{**HOLDING[0], "unschedulable": cordoned}, HOLDING[1]],
-            expected,
-            existing=[held("n1", "ending", 900, 0, terminating=True), held("n2", "other", 900, 0)],
-            args={"filter": ["NodeUnschedulable", "NodeResourcesFit"]},
-        )
-        for cordoned, expected in (
-            (False, {"nominated": None, "victims": []}),
-            (True, {"nominated": "n2", "victims": ["other"]}),
-        )
     ),
     case(
         "preemption",

@@ -11,7 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from scheduler.engine import images, normal
+from scheduler.engine import normal, preemption
+from scheduler.model import Requirement
 from scheduler.units import whole_number
 from skerry.cli import root
 from skerry.conformance.run import report
@@ -29,57 +30,34 @@ def all_of(length: int) -> Any:
 
 
 BREAKS: dict[str, Any] = {
-    "affinity.named": lambda names, wanted: all_of(len(names)),
     "affinity.in_term": lambda term, names, labels: all_of(len(names)),
     "affinity.required": lambda terms, names, labels: all_of(len(names)),
     "affinity.preferred": lambda terms, names, labels: np.zeros(len(names), dtype=np.int64),
     "affinity.nodes_accepted": lambda requirement, labels, count: all_of(count),
-    "selectors.narrowed": lambda selector, labels, alike=(), unlike=(): selector,
     "marks.selected": lambda selector, labels, count: all_of(count),
-    "marks.schedulable": lambda cordoned, tolerations: all_of(len(cordoned)),
     "marks.admitted": lambda tolerations, taints, count: all_of(count),
     "marks.reluctance": lambda tolerations, taints, count: np.zeros(count, dtype=np.int64),
     "marks.tolerates": lambda toleration, taint: toleration.key == taint.key,
-    "ports.clash": lambda one, other: one == other,
     "ports.free": lambda wanted, held, count: all_of(count),
-    "resources.requested": lambda containers, first=(), overhead=None: containers[0] if containers else {},
-    "resources.with_assumed": dict,
     "resources.room": lambda left, need: all_of(len(left)),
-    "resources.short_of": lambda capacity, used, need, ignored=(): {},
-    "resources.free_share": lambda capacity, used, need, unit: capacity * 0 + unit,
-    "resources.used_share": lambda capacity, used, need, unit: capacity * 0 + unit,
-    "resources.least_allocated": lambda capacity, used, need, weights: used["pods"] * 0,
-    "resources.most_allocated": lambda capacity, used, need, weights: used["pods"] * 0,
-    "resources.requested_to_capacity": lambda capacity, used, need, weights, shape: used["pods"] * 0,
-    "resources.broken_line": lambda percent, shape: percent,
-    "resources.balanced": lambda capacity, used, need, weights: used["pods"] * 0,
-    "resources.weight_faults": lambda weights, most: [],
-    "images.locality": lambda images, had, count: np.zeros(count, dtype=np.int64),
-    "spread.verdicts": lambda constraints, namespace, labels, groups, nodes: np.zeros(
-        len(nodes.topology), dtype=np.uint8
-    ),
-    "spread.crowding": lambda constraints, namespace, crowd, nodes, candidates, demanding: (
+    "spread.limits": lambda *_: [],
+    "spread.crowding": lambda constraints, namespace, crowd, nodes, candidates: (
         np.zeros(len(nodes.topology), dtype=np.int64),
         candidates,
     ),
-    "spread.defaults": lambda selector: (),
     "spread._eligible": lambda constraint, nodes: all_of(len(nodes.topology)),
     "spread._everywhere": lambda places, count: all_of(count),
     "spread._fewest": lambda constraint, sums, present: 0,
     "neighbours.near": lambda new, here: [],
     "neighbours.apart": lambda new, here: [],
     "neighbours.unopposed": lambda new, here: [],
-    "neighbours.liking": lambda new, here, weight: np.zeros(len(here.topology), dtype=np.int64),
+    "neighbours.liking": lambda new, here: np.zeros(len(here.topology), dtype=np.int64),
     "neighbours.means": lambda term, owner, namespace, labels, known: True,
-    "neighbours.fault": lambda rules: "",
-    "normal.by_highest": lambda raw, unit=100, reverse=False: raw,
     "normal.by_range": lambda raw, unit=100: raw,
     "normal.by_absence": lambda raw, counted, unit=100: raw,
     "preemption.victims_on": lambda slot, there, running, priority, budgets, spare: None,
-    "preemption.over_budget": lambda order, running, budgets: [],
     "preemption.importance": lambda workload: (workload.priority, 0),
     "preemption.best": lambda candidates, running: candidates[0] if candidates else None,
-    "preemption.may_preempt": lambda policy, priority, elsewhere: True,
 }
 
 
@@ -97,7 +75,9 @@ TABLES = {
 
 @pytest.mark.parametrize("table", TABLES)
 def test_every_rule_answers_as_the_table_says(table: str) -> None:
-    assert broken_ones(report(TABLES[table])) == []
+    found = report(TABLES[table])
+    assert broken_ones(found) == []
+    assert len(found["unsupported"]) == (76 if table == "kube-scheduler's" else 0)
 
 
 @pytest.mark.parametrize("function", BREAKS)
@@ -150,6 +130,7 @@ def test_a_case_that_is_not_understood_has_failed() -> None:
     changes: list[dict[str, Any]] = [
         {"plugin": "astrology"},
         {"nodes": 3},
+        {"expect": []},
         {"expect": [{"node": "zz"}]},
         {"pod": deep},
         {"nodes": [{"name": "a", "allocatable": {"cpu": 1 << 70}}]},
@@ -183,41 +164,49 @@ def test_a_whole_number_may_be_written_as_any_other() -> None:
     assert [each["ok"] for each in found["cases"]] == [True, False]
 
 
-def test_a_field_that_is_not_known_is_named_and_the_answer_counts() -> None:
-    pod = {**CASES[0]["pod"], "volumes": ["v"], "labels": {"volumes": "v"}, "containers": [{}, {"tty": 1}, {"tty": 0}]}
-    changes = [{"replicaSets": []}, {"args": {"features": {"Astrology": True}}}, {"pod": pod}]
-    found = report([{**CASES[0], **change} for change in changes])["cases"]
-    assert [row["ok"] for row in found] == [True] * 3
-    assert [row["left_out"] for row in found] == [
-        ["replicaSets"], ["args.features.Astrology"], ["pod.volumes", "pod.containers.tty"],
-    ]  # fmt: skip
-    assert "left_out" not in report([CASES[0]])["cases"][0]
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"plugin": "imagelocality", "stage": "score"}, "imagelocality"),
+        ({"plugin": "noderesources.LeastAllocated", "stage": "score"}, "scoring strategies"),
+        ({"pod": {"initContainers": [{}]}}, "pod.initContainers"),
+        ({"pod": {"containers": [{"ports": [{"hostPort": 80, "hostIP": "10.0.0.1"}]}]}}, "hostIP"),
+        ({"pod": {"tolerations": [{"operator": "Exists"}]}}, "cordon"),
+        ({"pod": {"nodeSelector": {"disk": "{bad}"}}}, "rejected at admission"),
+        ({"services": [{"selector": {"app": "web"}}]}, "Services"),
+        ({"pdbs": [{"disruptionsAllowed": 0}]}, "pdbs"),
+    ],
+)
+def test_unsupported_case_never_counts_as_passed(change: dict[str, Any], reason: str, tmp_path: Path) -> None:
+    rows = [{**CASES[0], **change}]
+    found = report(rows)
+    assert (found["passed"], found["failed"]) == (0, 0)
+    assert reason in found["unsupported"][0]["reason"]
+    assert run(tmp_path, json.dumps({"cases": rows})) == 1
+
+
+def test_expected_error_fails_if_the_job_is_admitted() -> None:
+    assert report([{**CASES[0], "expect_error": True}])["failed"] == 1
+
+
+def test_preemption_prefers_fewer_budget_violations_to_lower_priority() -> None:
+    running = [
+        preemption.Running(name, "x", {"app": name}, priority) for name, priority in (("a", 0), ("a", 0), ("b", 5))
+    ]
+    budget = preemption.Budget("x", (Requirement("app", "In", ("a",)),), allowed=1)
+    assert preemption.over_budget([0, 1, 2], running, [budget]) == [1]
+    candidates = [preemption.Candidate(0, (0, 1), 1), preemption.Candidate(1, (2,), 0)]
+    assert preemption.best(candidates, running) == candidates[1]
 
 
 def test_a_word_that_is_not_known_is_no_answer() -> None:
     spread = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     changes: list[dict[str, Any]] = [
-        {"pod": {"containers": [{"restartPolicy": "Never"}]}},
         {"pod": {"topologySpread": [{**spread, "whenUnsatisfiable": "Whenever"}]}},
         {"pod": {"tolerations": [{"key": "k", "operator": "In"}]}},
     ]
     found = report([{**CASES[0], **change} for change in changes])
     assert ["not understood" in row["got"] for row in found["cases"]] == [True] * len(changes)
-
-
-SHAPES = [[], [(50, 1), (50, 2)], [(60, 1), (50, 2)], [(0, 1), (101, 2)], [(0, 11)], [(0, -1)]]
-
-
-@pytest.mark.parametrize("shape", SHAPES)
-def test_a_shape_that_is_none_scores_nothing(shape: list[tuple[int, int]]) -> None:
-    points = [{"utilization": percent, "score": score} for percent, score in shape]
-    row = {**CASES[0], "plugin": "noderesources.RequestedToCapacityRatio", "stage": "score", "args": {"shape": points}}
-    assert "not understood" in report([row])["cases"][0]["got"]
-
-
-def test_a_share_of_an_image_is_cut_off_where_floats_are() -> None:
-    held = {"app:latest": dict.fromkeys(range(7), 1_366_249_590)}
-    assert images.locality(["app"], held, 10)[0] == 90  # 0.7 of it are 91 points to the byte
 
 
 def test_whole_numbers_are_plain_decimal_ones() -> None:
@@ -228,6 +217,5 @@ def test_whole_numbers_are_plain_decimal_ones() -> None:
 
 def test_scores_of_no_node_are_none() -> None:
     nothing = np.zeros(0, dtype=np.int64)
-    assert not len(normal.by_highest(nothing))
     assert not len(normal.by_range(nothing))
     assert not len(normal.by_absence(nothing, nothing.astype(bool)))
