@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from scheduler.engine.gpus import WHOLE
-from scheduler.model import GPUS_MAX
+from scheduler.units import GPUS_MAX
 from skerry.errors import UsageError
 
 AMOUNT_MAX: Final = 1 << 40

@@ -370,6 +370,15 @@ PREEMPTION = [
         existing=FULL,
         args=BY_FIT,
     ),
+    # Among equal priorities, the pod that started first is spared.
+    case(
+        "preemption",
+        "preempt",
+        PREEMPTING,
+        HOLDING[:1],
+        {"nominated": "n1", "victims": ["young"]},
+        existing=[held("n1", "young", 500, 0, startTimeNs=9), held("n1", "old", 500, 0, startTimeNs=1)],
+    ),
     # what has not started yet started last
     case(
         "preemption",
