@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from raft.errors import SkerryError
 from scheduler.dimensions import RESOURCES
 from scheduler.engine import between, filters, scores
 from scheduler.engine.drafts import Drafter
@@ -49,7 +50,15 @@ def report(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
         except Unsupported as error:
             unsupported.append({"case": row["id"], "reason": str(error)})
             continue
-        except (msgspec.ValidationError, ValueError, LookupError, TypeError, ArithmeticError, RecursionError) as error:
+        except (
+            SkerryError,
+            msgspec.ValidationError,
+            ValueError,
+            LookupError,
+            TypeError,
+            ArithmeticError,
+            RecursionError,
+        ) as error:
             ok, expected, got = False, row.get("expect"), f"not understood: {error!r}"
         cases.append({"id": row["id"], "ok": ok, "expected": expected, "got": got})
     passed = sum(case["ok"] for case in cases)
