@@ -344,7 +344,7 @@ class RemovePool(Struct, frozen=True, gc=False, array_like=True, tag=65):
 
 
 class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
-    """Keep room for what has waited long: for whom and where, the state decides (`scheduler.state.reserving`)."""
+    """Update reservations, failure records and incomplete gangs as of this time (`scheduler.state.reserving`)."""
 
     time_ms: TimeMs
 

@@ -38,7 +38,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     """When allocation `ordinal` may get its next attempt; 0 = now, None = it needs none.
 
     The rules, first match:
-      1. a stopped or quarantined job, or an ordinal beyond `replicas`, needs none; a job that runs by the clock has
+      1. a stopped or quarantined job, a failed gang, or an ordinal beyond `replicas`, needs none; a periodic job has
          none to start before the first run since it was submitted;
       2. without an attempt: now;
       3. with a live attempt (also one that is stopping): none, its exit comes first;
@@ -46,7 +46,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
       5. an attempt of an earlier shape or run of the job, or one that was stopped on purpose: now;
       6. else the restart policy decides, after a back-off from the committed time of the exit.
     """
-    if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_its_time:
+    if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_its_time or job.gang_failed:
         return None
     row = job.newest_row(ordinal)
     if row < 0:

@@ -10,7 +10,7 @@ own bookings set aside.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from operator import le
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ from scheduler.replacements import replacements
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
 from scheduler.state.pools import exists
+from scheduler.state.preempting import holding
 from scheduler.state.state import State
 from scheduler.state.views import counts as job_counts
 from scheduler.state.views import state_of
@@ -62,7 +63,7 @@ def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> 
     has been given a node and none waits for another), reason, counts (allocations by state, nodes
     by first failing filter), nodes[node, filter, need, have] (filter None = fits),
     nearest{node, change} or None, quota{namespace, lacks, reason, change} where one keeps it waiting,
-    profile (by which nodes are chosen), scores[node, score, of, parts] of fitting nodes, best first,
+    profile (by which nodes are chosen), scores[node, score, of, parts, failure_penalty?] of fitting nodes, best first,
     replaced[allocation, from, to, why] (`scheduler.replacements`).
 
     Raises:
@@ -108,7 +109,11 @@ def _explain(state: State, record: JobRecord, now_ms: int, absent: Sequence[str]
     request = request_for(record, state.books.nodes.room.resources, ordinal or 0)
     if not state.books.is_live(row):
         world = state.world(absent)
-        world = replace(world, used=state.books.reservations.used_for(record, world.used))
+        used = np.array(state.books.reservations.used_for(record, world.used))
+        for holder, each in holding(state.books):
+            if each.held and holder is not record:
+                used[:, each.slot] += state.books.nodes.vector(holder.need)
+        world = replace(world, used=used)
         return _explained(state, record, ordinal, world, request, now_ms)
     world, request = _without(state, state.world(absent), request, row)
     with state.books.jobs.crowd.without(record.id, state.books.attempts.node[row]):
@@ -138,7 +143,7 @@ def _explained(
         "nearest": nearest,
         "quota": quota(state, record),
         "profile": profiles.profile_of(world, request).name,
-        "scores": _scores(world, request, verdicts),
+        "scores": _scores(world, request, verdicts, state.books.failures.penalties(record, ordinal or 0)),
         "replaced": replacements(state.books, record),
     }
 
@@ -275,21 +280,25 @@ def _standing(entry: Registration) -> str:
     return entry.shown_state
 
 
-def _scores(world: World, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
+def _scores(
+    world: World, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
+) -> list[dict[str, Any]]:
     preferred = preferences(world, request, verdicts == FITS)
     divisor = profiles.profile_of(world, request).divisor(len(preferred))
     total = profiles.totals(world, request, world.used, preferred) // divisor
     parts = {**profiles.parts(world, request, world.used), **preferred}
     fitting = np.flatnonzero(verdicts == FITS)
-    order = fitting[np.argsort(-total[fitting], kind="stable")][:NODES_SHOWN]
+    order = fitting[np.argsort(-total[fitting], kind="stable")].tolist()
+    order.sort(key=lambda slot: penalties.get(slot, 0))
     return [
         {
             "node": world.names[slot],
             "score": int(total[slot]),
             "of": scores.UNIT,
             "parts": {name: int(values[slot]) for name, values in parts.items()},
+            **({"failure_penalty": penalties[slot]} if slot in penalties else {}),
         }
-        for slot in order
+        for slot in order[:NODES_SHOWN]
     ]
 
 

@@ -48,6 +48,8 @@ def reason(
     if job.stopped:
         left = to_end(books, job)
         return f"the job was stopped; {left} attempts are still to end" if left else "the job was stopped"
+    if job.gang_failed:
+        return "a member of the gang failed and will not be retried, so the other members were stopped"
     if not len(job.waiting):
         placed = "" if job.live == tally["running"] else f", {job.live} attempts are placed"
         live = f"{tally['running']} of {job.replicas} allocations run{placed}{kept}"
@@ -60,13 +62,18 @@ def reason(
         away = f"{tally['backing_off']} of {job.replicas} allocations back off, the next for {wait_s:.1f} s more"
         return f"{away}{_last_exit(state, row)}"
     fitting = nodes["fit"]
-    others = f"{_outranked(state, job)}{_kept(state, job)}{stays}"
+    others = f"{_outranked(state, job)}{_kept(state, job)}{_held_for_gang(state, job)}{stays}"
     waiting = f"{job.waiting.ready_count()} of {job.replicas} allocations wait{others}"
     held = f"; {guarded}" if guarded else ""
     if leaving := _room_made(state, job):
         return f"{waiting}; {leaving}"
     if reached := quota(state, job):
         return f"{waiting}; {reached['reason']}; {reached['change']}"
+    if job.spec.gang and books.has_stopping_member(job):
+        return f"{waiting}, all or none; they are placed together with the members that are still stopping"
+    if excluded := state.excluded_nodes(job):
+        names = ", ".join(books.nodes.names[slot] for slot in excluded[:NODES_NAMED])
+        return f"{waiting}; the job keeps failing on {names}, so it waits for capacity on another node"
     if 0 < room[1] < job.waiting.ready_count():
         return f"{waiting}, all or none; even if nothing else ran, the nodes would have room for {room[1]} at once"
     if fitting and job.spec.gang:
@@ -105,11 +112,19 @@ def _kept(state: State, job: JobRecord) -> str:
     return f"; {shown} kept for {'it' if kept[0] is job else kept[0].id + ', which waits longer'}"
 
 
+def _held_for_gang(state: State, job: JobRecord) -> str:
+    """Describe capacity that looks free but is held for another job's gang member."""
+    for holder, each in holding(state.books):
+        if each.held and holder is not job:
+            return f"; capacity on {state.books.nodes.names[each.slot]} is held for {holder.allocation(each.ordinal)}"
+    return ""
+
+
 def _room_made(state: State, job: JobRecord) -> str:
     """On which nodes other work leaves for this job, in words."""
     books, names = state.books, state.books.nodes.names
     kept = [each for holder, each in holding(books) if holder is job and each.ordinal in job.waiting]
-    if not kept:
+    if all(each.held for each in kept):
         return ""
     for move in books.moves.all()[-1:]:
         if any((job.allocation(each.ordinal), each.slot) == (move.helped, move.source) for each in kept):

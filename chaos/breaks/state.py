@@ -52,6 +52,11 @@ def gang_unchecked(books: Books, job: JobRecord, members: object, fault: object)
     return None
 
 
+def stopping_members_ignored(self: Books, job: JobRecord) -> bool:
+    """`gang-restarts-piecemeal`: pending gang members are placed while other members are still stopping."""
+    return False
+
+
 def budget_fault_unchecked(books: Books, *placements: Placement) -> Fault | None:
     """`budget-not-rechecked`: what the decider saw running is believed to run still."""
     return None

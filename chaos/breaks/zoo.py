@@ -153,6 +153,11 @@ ALL = (
         _REPLICA, "scheduler.state.planning", "gang_fault", state.gang_unchecked, "gangs-whole",
     ),
     Break(
+        "gang-restarts-piecemeal",
+        "members of a requeued gang exit one by one; placing the first ones early makes the gang partial again",
+        _REPLICA, "scheduler.state.books", "Books.has_stopping_member", state.stopping_members_ignored, "gangs-whole",
+    ),
+    Break(
         "budget-not-rechecked",
         "two plans that each stop one allocation of a job may together leave too few; only the log's order tells",
         _REPLICA, "scheduler.state.preempting", "budget_fault", state.budget_fault_unchecked, "budgets-kept",

@@ -214,7 +214,9 @@ SITUATIONS: Final[dict[str, Count]] = {
     "node-overcommitted": _overcommitted,
     "node-drained": _which("node", do="state", state="draining"),
     "plan-refused": _which("place", do="refuse"),
-    "work-displaced": lambda trace: sum("moved_to" not in event.f for event in trace.kind("preempt")),
+    "work-displaced": lambda trace: sum(
+        event.f.keys().isdisjoint(("moved_to", "gang")) for event in trace.kind("preempt")
+    ),
     "work-moved": lambda trace: sum("moved_to" in event.f for event in trace.kind("preempt")),
     "work-evicted": lambda trace: sum("evicted" in event.f for event in trace.kind("node")),
     "budget-used-up-by-another": _why("place", "budget-used-up"),

@@ -47,6 +47,8 @@ class Status:
             *replica_alerts(rows, found),
             *(alert("node", names, problem) for problem, names in affected.items()),
         ]
+        if suspects := self._services.state.suspect_nodes():
+            alerts.append(alert("node", suspects, "ranked down for placement: jobs that work elsewhere fail there"))
         health = "unavailable" if not found.available else "degraded" if alerts else "healthy"
         tolerance = f"survives {found.survives} more replica {'failure' if found.survives == 1 else 'failures'}"
         return {

@@ -77,6 +77,8 @@ class Drafting:
         self._accounts = Accounts(drafter.state.books, drafter.flights, drafter.whole)
         self._second_look = SecondLook(table)
         self._held: list[Booking] = []
+        self._gang_holds: dict[str, dict[Key, Flight]] = {}
+        """By job, the capacity that is booked for gang members between two attempts."""
         self._regime: Hashable = None
         """Whose jobs are this decider's to place; None unless many jobs wait."""
         self._made_way = 0
@@ -117,7 +119,13 @@ class Drafting:
         """
         spec, world = job.spec, self.table.world
         has_plugin = name_of(world.chosen, spec.profile, job.namespace) not in BUILT_IN
-        if spec.gang or cause == "foreign" or world.crowd is not None or has_plugin:
+        if (
+            spec.gang
+            or cause == "foreign"
+            or world.crowd is not None
+            or has_plugin
+            or self._state.books.failures.of(job)
+        ):
             return job.id, job.version
         return job.namespace, spec.priority, spec.preemption, spec.profile, job.wants
 
@@ -130,7 +138,13 @@ class Drafting:
                 continue
             if ordinal not in job.waiting:  # it is being moved, and its exit comes first
                 continue
-            if (placement.allocation, placement.attempt) in self._skip:
+            key = placement.allocation, placement.attempt
+            if key in self._skip:
+                continue
+            nominations = self._state.books.nominations.of(job.number) if job.spec.gang else ()
+            if any(each.held and each.ordinal == ordinal for each in nominations):
+                if (flight := self._drafter.flights.get(key)) is not None:
+                    self._gang_holds.setdefault(job.id, {})[key] = flight
                 continue
             if job.spec.gang:
                 gangs.setdefault(job.number, []).append(placement)
@@ -138,6 +152,8 @@ class Drafting:
                 self.made.append(placement)
         for number, members in gangs.items():
             job = self._state.books.jobs.by_number[number]
+            if self._state.books.has_stopping_member(job):
+                continue
             # Where somebody more important took the room of one, apply refuses the others, and keeps none for them.
             partial = len(members) < len(job.waiting)
             if partial or (
@@ -204,7 +220,8 @@ class Drafting:
     def _turn(self, job: JobRecord, most: int, ahead: int | None, *, movable: bool) -> None:
         """Place up to `most` of a job's allocations, as far as its quota and its share go; of a gang all that wait."""
         room, before = self._accounts.room(job), len(self.made)
-        if room is not None and room < (job.waiting.ready_count() if job.spec.gang else 1):
+        held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
+        if room is not None and room + held < (job.waiting.ready_count() if job.spec.gang else 1):
             self.blocked[job.id] = None
             self._make_way(job, "held")
             return
@@ -214,7 +231,7 @@ class Drafting:
             most = min(most, self.left if ahead is None else self._accounts.until(ahead, job))
             most = min(most, self.left if room is None else min(room, self.left))
             self._take(job, most, movable=movable and room is None)
-        self._accounts.took(job, len(self.made) - before)
+        self._accounts.took(job, max(0, len(self.made) - before - held))
 
     def _is_stuck(self, job: JobRecord) -> bool:
         """Whether the job fitted nowhere and nothing has changed that could help it."""
@@ -242,15 +259,18 @@ class Drafting:
         """Place up to `most` of a job's ready allocations; those that are `movable` may have a second look."""
         request, turn = self._request_for(job), None
         movable, is_crowded = movable and self._second_look.is_for(request), self.table.world.node_count <= _CROWDED
+        excluded = self._state.excluded_nodes(job)
         for key, ordinal in self._left_out(job):
             if turn is None:
                 turn = Turn(self.table, job.id, request, (), self._awaited)
                 self.left -= turn.start
-            slot = turn.best(key[0])
+            penalties = self._state.books.failures.penalties(job, ordinal)
+            movable = movable and not penalties  # repacking ignores penalties
+            slot = turn.least_penalized(key[0], penalties, excluded)
             self.left -= turn.cost
             victims = None
             if slot is None:
-                made = self._make_room(job, request)
+                made = self._make_room(job, request, within=gathering.excluding(self.table, excluded))
                 if made is None:
                     self._give_up(job, request)
                     if movable:
@@ -258,6 +278,8 @@ class Drafting:
                     return
                 slot, victims = made.slot, self._named(made)
             spares = turn.spares(slot) if is_crowded and victims is None else ()
+            if penalties:
+                spares = [spare for spare in spares if spare not in penalties]
             flight = Flight(job.id, request, slot, job, ordinal, job.version)
             turn.book(flight)
             if movable and victims is None:
@@ -277,19 +299,34 @@ class Drafting:
             ordinal: (job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal))
             for ordinal in job.waiting.ready()
         }
-        if flights.of(job.id) or job.waiting.backing_off() or any(key in self._skip for key in keys.values()):
+        holds, ledger = list[Booking](self._gang_holds.get(job.id, {}).values()), self.table.ledger
+        if sum(flights.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
             return
-        if request.rules.neighbours.rather_near and self._gather(job, request, keys):
+        if job.waiting.backing_off() or self._state.books.has_stopping_member(job):
             return
-        within = gathering.roomy(self._state, self.table, job, request, len(keys))
-        if not self._take_all(job, request, keys, within, preempts=True):
+        # Held capacity is free for this gang only, and takes precedence over another job's reservation on its node.
+        reserved = [each for each in self._held if any(each.slot == hold.slot for hold in holds)]
+        for booking in (*holds, *reserved):
+            ledger.book(booking, -1)
+            self._awaited = [each for each in self._awaited if each is not booking]
+            self._held = [each for each in self._held if each is not booking]
+        placed = bool(request.rules.neighbours.rather_near) and self._gather(job, request, keys)
+        if not placed:
+            within = gathering.roomy(self._state, self.table, job, request, len(keys))
+            placed = self._take_all(job, request, keys, within, preempts=True)
+        self._held += reserved
+        for booking in reserved if placed else (*holds, *reserved):
+            ledger.book(booking)
+            ledger.undone(2)
+            self._awaited.append(booking)
+        if not placed:
             self._give_up(job, request)
 
     def _gather(self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key]) -> bool:
         """Place a gang in the smallest kind of domain that it prefers and that has room; returns whether one has."""
         for place, roomy in gathering.preferred(self.table, request, len(keys)):
             turn = Turn(self.table, job.id, request, [roomy], self._awaited)
-            slot = turn.best(job.id)
+            slot = turn.least_penalized(job.id, self._state.books.failures.penalties(job, min(keys, default=0)))
             self.left -= turn.cost
             if slot is not None and self._take_all(job, request, keys, [roomy, gathering.around(place, slot)]):
                 return True
@@ -308,7 +345,7 @@ class Drafting:
             if roomy:  # others leave the same node for this one too
                 roomy -= 1
             else:
-                slot = turn.best(key[0])
+                slot = turn.least_penalized(key[0], self._state.books.failures.penalties(job, ordinal))
                 self.left -= turn.cost
             if slot is None:
                 made = self._make_room(job, request, len(keys) - len(found), within) if preempts else None
@@ -322,6 +359,8 @@ class Drafting:
             found.append(Flight(job.id, request, slot, job, ordinal, job.version))
             victims.append(leaving)
             turn.book(found[-1])
+        for key in self._gang_holds.pop(job.id, ()):
+            self._drafter.flights.withdraw(key)
         for flight, key, leaving in zip(found, keys.values(), victims, strict=True):
             self._add(key, flight, leaving if any(victims) else None)
         return True
@@ -410,7 +449,7 @@ class Drafting:
 
     def _waits_for_room(self, job: JobRecord, request: PlacementRequest) -> bool:
         """Whether nothing but more room on a node can help, whatever rules between workloads come to say."""
-        if request.ports or request.gpu_thousandths:
+        if request.ports or request.gpu_thousandths or self._state.books.failures.repeated(job):
             return False
         return not self.table.is_ruled(request) or lacks_room(self._state, self.table, job.spec.priority, request)
 

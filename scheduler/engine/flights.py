@@ -58,6 +58,11 @@ class Flights:
             ordinals = self._ordinals[flight.job] = {}
         ordinals[flight.ordinal] = ordinals.get(flight.ordinal, 0) + 1
 
+    def withdraw(self, key: Key) -> None:
+        """Remove held capacity that a placement replaces.  It is booked again if the placement is not proposed."""
+        self.remove(key)
+        self._index = -1
+
     def get(self, key: Key) -> Flight | None:
         """One of them."""
         return self._by_key.get(key)

@@ -78,6 +78,11 @@ def around(place: Int64s, slot: int) -> Sieve:
     return Sieve(place, np.arange(int(place.max()) + 2) == place[slot])
 
 
+def excluding(table: Table, slots: list[int]) -> list[Sieve]:
+    """Return the sieves that reject these nodes."""
+    return [_only(table, ~np.isin(np.arange(len(table.world)), slots))] if slots else []
+
+
 def _only(table: Table, nodes: Flags) -> Sieve:
     """Lets pass these nodes, by the topology's own numbering: it keeps an index of each one that it meets."""
     return Sieve(filters.ground(table.world).topology.each(), np.append(nodes, False))

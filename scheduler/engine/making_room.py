@@ -175,6 +175,7 @@ def make_room(
     if best is None and table.world.crowd is not None and state.books.rules >= 7:  # below, apply refuses it
         closer = _Closer(state, table, job.spec.priority, going, request)
         slots = _kept_out(state, table, job.spec.priority, request, held)
+        slots = [slot for slot in slots if all(sieve.admits(slot) for sieve in within)]
         looks = [closer.look_at_company(slot) for slot in slots]
         best = preemption.best([look for look in looks if look and closer.is_admitted(look)], closer.running)
     if best is None:

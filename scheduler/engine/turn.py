@@ -102,6 +102,24 @@ class Turn:
             slot = self._best(allocation)
         return slot
 
+    def least_penalized(
+        self, allocation: str, penalties: Mapping[int, int], excluded: Sequence[int] = ()
+    ) -> int | None:
+        """Like `best`, among the feasible nodes with the lowest penalty.  Every `excluded` node has a penalty."""
+        slot = self.best(allocation)
+        if slot is None or slot not in penalties:
+            return slot
+        self._table.sift(self._kind)
+        self._row = None
+        row = self._seen().copy()
+        row[list(excluded)] = NO_FIT
+        if not (fits := row > LEAST).any():
+            return None
+        penalty = np.zeros(self._count, dtype=np.int64)
+        penalty[list(penalties)] = list(penalties.values())
+        row[penalty > penalty[fits].min()] = NO_FIT
+        return ties.first_best(row, ties.start_of(allocation, self._count))
+
     def _best(self, allocation: str) -> int | None:
         """The same among nodes that may have no room, if the row is not sifted."""
         row, start = self._row, ties.start_of(allocation, self._count)

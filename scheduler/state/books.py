@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from scheduler.engine.resources import Amounts
 from scheduler.engine.shares import taken_by
@@ -29,12 +30,13 @@ from scheduler.state.allocations import IS_HOLDING, IS_LIVE, IS_STOPPABLE, NONE,
 from scheduler.state.budgets import Budgets
 from scheduler.state.clients import SessionTable
 from scheduler.state.columns import Int64s
+from scheduler.state.failures import Failures
 from scheduler.state.jobs import JobRecord, JobTable, is_index, taken_shown
 from scheduler.state.locks import LockTable
 from scheduler.state.moves import Moves
 from scheduler.state.namespaces import NamespaceTable
 from scheduler.state.nodes import NodeTable
-from scheduler.state.nominations import Nominations
+from scheduler.state.nominations import Nomination, Nominations
 from scheduler.state.paged import Section
 from scheduler.state.pools import PoolTable
 from scheduler.state.profiles import ProfileTable
@@ -66,6 +68,7 @@ class Books:
         self.profiles = ProfileTable()
         self.reservations = Reservations(self.jobs, self.nodes)
         self.moves = Moves(self.jobs, self.attempts)
+        self.failures = Failures(self.jobs, self.attempts)
         self.budgets = Budgets(self.jobs, self.attempts)
 
     def find(self, allocation: str, epoch: int) -> int:
@@ -110,6 +113,9 @@ class Books:
         self.nodes.book(slot, row, index, job.need, job.ports, job.spec.priority)
         self.nominations.drop(job.number, ordinal)
         self.reservations.end(job)
+        if job.standing.gang_incomplete_ms:
+            job.standing = replace(job.standing, gang_incomplete_ms=0)
+            self.jobs.save(job)
         if job.spec.gpu_thousandths:
             attempts.gpus[row] = self.nodes.gpus.take(slot, job.spec.gpu_thousandths)
         self.namespaces.usage.take(job.namespace, job.takes)
@@ -205,6 +211,7 @@ class Books:
         attempts.exits[row] = end
         attempts.ended_ms[row] = time_ms
         self._count_end(row, after, time_ms)
+        self.failures.record(job, row)
         if attempts.version[row] >= job.shape_version:  # it has what the job asks for now
             need, ports, takes, told = job.need, job.ports, job.takes, job.takes_shown
         else:
@@ -220,7 +227,26 @@ class Books:
         self.jobs.eased += 1  # less important work may have the room before a decider sees it free
         change = self._released(job, row, index, told, f"{after}: {end.reason}")
         self._after_end(job, ordinal, time_ms)
+        if job.spec.gang and ordinal in job.waiting and job.newest_row(ordinal) == row:
+            self._hold_capacity(job, row)
         return change
+
+    def _hold_capacity(self, job: JobRecord, row: int) -> None:
+        """Keep an ended gang member's capacity for its next attempt, unless the cluster took it away."""
+        attempts, slot = self.attempts, self.attempts.node[row]
+        is_updated = job.standing.rolls and attempts.version[row] < job.shape_version
+        if is_updated or not attempts.stop_index[row]:
+            generation = self.nodes.entries[slot].generation
+            self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))
+            self.reservations.end(job)
+
+    def has_stopping_member(self, job: JobRecord) -> bool:
+        """Return whether a gang member is stopping on a node that is not lost, and so will be pending soon."""
+        attempts = self.attempts
+        return job.live > 0 and any(
+            row != NONE and attempts.standing(row) is AllocationState.STOPPING and not attempts.lost_index[row]
+            for row in job.newest[: job.replicas].tolist()
+        )
 
     def _count_end(self, row: int, ended: AllocationState, time_ms: int) -> None:
         attempts = self.attempts
@@ -258,12 +284,13 @@ class Books:
         """Forget a finished job with all its attempts."""
         self.attempts.drop_many(job.newest[job.newest != NONE])
         self.nominations.drop_all(job.number)
+        self.failures.forget(job)
         self.jobs.remove(job)
 
     def sections(self) -> dict[str, Section]:
         """Everything that is replicated, by name; the rest is derived (`scheduler.state.rebuild`)."""
         parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
-                 self.namespaces, self.profiles, self.reservations, self.pools, self.moves)  # fmt: skip
+                 self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {name: section for part in parts for name, section in part.sections().items()}
 
     def reconsider(self, job: JobRecord, ordinal: int) -> None:

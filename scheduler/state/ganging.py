@@ -1,25 +1,35 @@
-"""Gangs: whether all of a job that waits can be placed as a plan says.
+"""Keep gangs all-or-nothing, at placement and afterwards.
 
-Owns: the check of placements that stand or fall together.
-Must not know: the rules for one of them (`scheduler.state.planning`); they are asked one after the other.
+`gang_fault` checks the placements of a gang together.  While one is checked, the earlier ones count for quota and
+affinity, and all on the same node count for capacity.  The check leaves the state unchanged.
 
-While one is checked, those before it count for quota and neighbours, and all of the same node for room.  Afterwards the
-state is as it was.
+`next_action` and `apply_action` release the capacity of a gang that has lost a member and cannot replace it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Final, Literal
 
 from msgspec.structs import replace
 
 from scheduler.commands import Placement
+from scheduler.evaluations import due_ms
+from scheduler.model import AllocationState
 from scheduler.state import preempting
+from scheduler.state.allocations import IS_STOPPABLE, NONE
 from scheduler.state.books import Books
 from scheduler.state.jobs import JobRecord
+from scheduler.state.results import Change
 
 Fault = tuple[str, str]
 """(code, reason)."""
+Action = Literal["start-timer", "clear-timer", "requeue", "fail"]
+
+INCOMPLETE_MS_MIN: Final = 4_000
+"""How long a gang stays incomplete if no capacity is expected: until the leader's next periodic pass."""
+INCOMPLETE_MS_MAX: Final = 60_000
+"""How long a gang stays incomplete while it waits for other work to finish."""
 
 
 def gang_fault(
@@ -39,6 +49,8 @@ def gang_fault(
     ordinals = dict.fromkeys(ordinal for ordinal, _ in members)
     if not len(ordinals) == len(members) == len(job.waiting):
         return "gang-incomplete", f"{len(job.waiting)} allocations wait, and the plan places {len(ordinals)}"
+    if books.has_stopping_member(job):
+        return "gang-incomplete", "a member is still stopping and has to be placed with the others"
     placements = [placement for _, placement in members]
     if any((placement.victims is None) != (placements[0].victims is None) for placement in placements):
         return "gang-incomplete", "some of it would be placed, and others wait for room"
@@ -78,3 +90,70 @@ def _count(books: Books, job: JobRecord, slot: int, sign: int) -> None:
     """Let one of the gang count for its namespace and its neighbours, or no longer."""
     books.jobs.crowd.add(job.id, slot, sign)
     books.namespaces.usage.take(job.namespace, job.takes, sign)
+
+
+def next_action(books: Books, job: JobRecord, now_ms: int, may_fit: Callable[[list[int]], bool]) -> Action | None:
+    """Decide what to do about a gang that may be incomplete.
+
+    Args:
+        books: The state.
+        job: The gang.
+        now_ms: Unix milliseconds.
+        may_fit: Whether capacity is expected for these ordinals without stopping other members.
+    """
+    since_ms = job.standing.gang_incomplete_ms
+    idle: Action | None = "clear-timer" if since_ms else None
+    if job.stopped or job.quarantine or job.gang_failed or not (job.live or len(job.waiting)):
+        return idle
+    rows = [row for row in job.newest[: job.replicas].tolist() if row != NONE]
+    if job.standing.rolls or books.budgets.broken_by(rows):  # both promise to keep members available
+        return idle
+    if any(_failed_permanently(books, job, row) for row in rows):
+        return "fail"
+    pending = sorted([*job.waiting.ready(), *job.waiting.later()])
+    if not pending or not (job.live or books.nominations.of(job.number)) or books.has_stopping_member(job):
+        return idle
+    nominations = [each for holder, each in preempting.holding(books) if holder is job]
+    if not nominations and not any(map(books.is_holding, rows)):
+        return idle
+    preempts = not all(each.held for each in nominations)
+    if preempts or any((due_ms(job, books.attempts, ordinal) or 0) > now_ms for ordinal in pending):
+        return idle  # bounded by the victims' grace period, or by the back-off
+    if not since_ms or since_ms > now_ms:
+        return "start-timer"
+    return "requeue" if now_ms - since_ms >= (INCOMPLETE_MS_MAX if may_fit(pending) else INCOMPLETE_MS_MIN) else None
+
+
+def _failed_permanently(books: Books, job: JobRecord, row: int) -> bool:
+    """Return whether a member's newest attempt ended without success and will not be retried."""
+    attempts = books.attempts
+    if attempts.ordinal[row] in job.waiting or not job.is_present(attempts.version[row], attempts.epoch[row]):
+        return False
+    if books.is_live(row):
+        return attempts.lost_index[row] > 0 and job.spec.workload.on_disconnect != "keep"
+    return attempts.state(row) is not AllocationState.COMPLETE
+
+
+def apply_action(books: Books, job: JobRecord, action: Action, index: int, now_ms: int) -> list[Change]:
+    """Carry out the result of `next_action` and return its trace events."""
+    job.standing = replace(
+        job.standing,
+        gang_incomplete_ms=now_ms if action == "start-timer" else 0,
+        gang_failed_index=index if action == "fail" else job.standing.gang_failed_index,
+    )
+    books.jobs.save(job)
+    if action in ("start-timer", "clear-timer"):
+        return []
+    rows = job.newest[job.newest != NONE]
+    running = rows[IS_STOPPABLE[books.attempts.states(rows)]].tolist()
+    live = [row for row in rows.tolist() if books.is_live(row)]
+    cause = "a member of its gang failed permanently" if action == "fail" else "its gang was incomplete and requeued"
+    books.attempts.note_cause(live, cause)
+    books.order_stops(job, 0, index)
+    books.nominations.drop_all(job.number)
+    books.reservations.end(job)
+    for ordinal in range(job.replicas):
+        books.reconsider(job, ordinal)
+    books.note_finished(job, now_ms)
+    victims = [books.allocation_of(row) for row in running]
+    return [("preempt", {"index": index, "job": job.id, "gang": action, "victims": victims})]

@@ -77,6 +77,10 @@ class Standing(Struct, frozen=True, gc=False, array_like=True):
     """The last few values of `run_ms`. These times do not run again if the clock is set back."""
     stable: bool = False
     """All allocations of this revision were ready at once, so it is a target for automatic rollbacks."""
+    gang_incomplete_ms: int = 0
+    """When the gang was first seen holding capacity with members that could not be placed; 0 = it is not."""
+    gang_failed_index: int = 0
+    """Log index at which the gang was stopped because a member failed permanently; 0 = never."""
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
@@ -172,6 +176,11 @@ class JobRecord(Struct, eq=False, gc=False):
         """Whether it runs by the clock and has not been due since it was submitted."""
         return self.spec.timetable != ONCE and self.standing.run_index < self.submitted_index
 
+    @property
+    def gang_failed(self) -> bool:
+        """Whether the current run of a gang was stopped because a member failed permanently."""
+        return self.standing.gang_failed_index > self.standing.run_index
+
     def is_present(self, version: int, epoch: int) -> bool:
         """Whether an attempt of that version and epoch is of the present revision and run."""
         return version >= self.shape_version and epoch > self.standing.run_index
@@ -238,6 +247,8 @@ class JobTable:
         """By job number: what jobs were before, oldest first."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
+        self.gangs: dict[int, None] = {}
+        """Numbers of the jobs that are gangs."""
         self.rolling: dict[int, None] = {}
         """Numbers of jobs whose rollout is under way."""
         self.timed: dict[int, int] = {}
@@ -307,6 +318,10 @@ class JobTable:
         """Keep the sets of jobs that need another look true."""
         self.crowd.put(record.id, record.group)
         self.usual.put(record.number, record.spec)
+        if record.spec.gang:
+            self.gangs[record.number] = None
+        else:
+            self.gangs.pop(record.number, None)
         if record.standing.rolls:
             self.rolling[record.number] = None
         else:
@@ -366,6 +381,7 @@ class JobTable:
         self.note_waiting(record)
         self.ruled.pop(record.number, None)
         self.crowd.drop(record.id)
+        self.gangs.pop(record.number, None)
         self.usual.drop(record.number)
         self.rolling.pop(record.number, None)
         self.timed.pop(record.number, None)

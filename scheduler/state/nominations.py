@@ -24,6 +24,8 @@ class Nomination(Struct, frozen=True, array_like=True):
     """Of the node's registration."""
     version: int
     """Of the job."""
+    held: bool = False
+    """The capacity of a gang member's previous attempt.  The next attempt may go there or elsewhere."""
 
 
 class Nominations:
@@ -52,6 +54,11 @@ class Nominations:
         """None of the job's allocations does."""
         if job in self._rows:
             self._set(job, ())
+
+    def drop_unless_held(self, job: int) -> None:
+        """Drop the job's nominations, except capacity that is held for gang members."""
+        if job in self._rows:
+            self._set(job, tuple(each for each in self.of(job) if each.held))
 
     def of(self, job: int) -> tuple[Nomination, ...]:
         """Those of a job."""

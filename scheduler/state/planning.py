@@ -38,7 +38,7 @@ def apply_plan(books: Books, index: int, plan: Plan) -> PlanResult:
     changes: list[Change] = []
     for job, ordinal, placement, fault in _judged(books, plan):
         if fault is not None:
-            if job is not None:  # it may not have the room that was made for it, and goes its own way again
+            if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
                 books.nominations.drop(job.number, ordinal)
             refused.append(Refusal(placement.allocation, placement.attempt, placement.node, *fault))
             changes.append(_event(books, plan, placement, index, "refuse", f"{fault[0]}: {fault[1]}"))
@@ -77,7 +77,10 @@ def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, P
 
             with without(books, [row for _, member in members for row in victims_of(books, member)]):
                 fault = gang_fault(books, job, members, one)
-            books.nominations.drop_all(job.number)  # the plan keeps room for all of it anew, or for none
+            books.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
+            if fault is None and books.nominations.of(job.number):
+                books.nominations.drop_all(job.number)
+                books.jobs.eased += 1  # members may have moved away from the held capacity
             for member in members:
                 yield job, *member, fault
             members.clear()

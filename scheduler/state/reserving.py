@@ -5,13 +5,17 @@ Owns: that choice.  Must not know: what is placed where meanwhile.
 Small work takes every little room that comes free, so a gang or a large allocation might wait for ever.  A job of which
 nothing was placed for `WAITED_MS`, though something of it could have been, is given nodes on which it fits once the
 batches there have ended: those that lack least.  Services do not end, so their room counts as taken.
+
+The same periodic command expires failure records (`scheduler.state.failures`) and releases incomplete gangs
+(`scheduler.state.ganging`).
 """
 
 from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -23,6 +27,8 @@ from scheduler.engine.flights import request_for
 from scheduler.engine.profiles import BUILT_IN, name_of
 from scheduler.errors import JobError
 from scheduler.evaluations import due_ms
+from scheduler.model import RestartPolicy
+from scheduler.state import ganging
 from scheduler.state.allocations import NONE
 from scheduler.state.books import Books
 from scheduler.state.jobs import JobRecord
@@ -43,23 +49,55 @@ NODES_MAX: Final = 64
 
 
 def reserve(books: Books, index: int, command: Reserve) -> Result:
-    """Keep room for whoever should have it by now, if anybody."""
+    """Refresh failure records, release incomplete gangs, and reserve capacity for a starving job."""
+    books.failures.refresh(command.time_ms)
+    changes: list[Change] = []
     try:
+        for gang, action in _gang_actions(books, command.time_ms):
+            changes += ganging.apply_action(books, gang, action, index, command.time_ms)
         found = choose(books, command.time_ms)
-    except JobError:  # nothing has changed yet; the leader's controller hits the same error and quarantines the job
+    except JobError:  # raised only while deciding; the leader's controller hits the same error and quarantines the job
         found = None
     if found is None:
-        return Result(index=index)
+        return Result(index=index, changes=tuple(changes))
     books.reservations.put(found)
     job, names = books.jobs.by_number.get(found.job), books.nodes.names
     nodes = sorted(dict.fromkeys(names[seat.slot] for seat in found.seats))
     change: Change = ("reserve", {"index": index, "job": "" if job is None else job.id, "nodes": nodes})
-    return Result(index=index, changes=(change,))
+    return Result(index=index, changes=(*changes, change))
 
 
 def due(books: Books, now_ms: int) -> Reserve | None:
     """What to propose at `now_ms` (Unix milliseconds), if anything."""
-    return None if choose(books, now_ms) is None else Reserve(now_ms)
+    actions, reservation = list(_gang_actions(books, now_ms)), choose(books, now_ms)  # both may raise JobError
+    return Reserve(now_ms) if actions or reservation is not None or books.failures.is_outdated(now_ms) else None
+
+
+def _gang_actions(books: Books, now_ms: int) -> Iterator[tuple[JobRecord, ganging.Action]]:
+    """Yield due actions lazily, least important gang first: the capacity that it releases may complete the next."""
+    gangs = [books.jobs.by_number[number] for number in books.jobs.gangs]
+    for job in sorted(gangs, key=lambda job: (job.spec.priority, -job.number)):
+        with books.jobs.guard(job, "checking its gang"):
+            action = ganging.next_action(books, job, now_ms, partial(_may_fit, books, job))
+        if action is not None:
+            yield job, action
+
+
+def _may_fit(books: Books, job: JobRecord, ordinals: list[int]) -> bool:
+    may_preempt = job.spec.preemption != "Never" and books.nodes.levels.any_below(job.spec.priority)
+    return may_preempt or _seats(books, job, ordinals) is not None
+
+
+def excluded_nodes(books: Books, job: JobRecord) -> list[int]:
+    """Return the nodes that the job must not use now, even if no other node has free capacity.
+
+    A job with limited retries does not spend them where it keeps failing, as long as another node will have capacity
+    once its batch work finishes.
+    """
+    if job.spec.gang or (job.spec.backoff_limit < 0 and job.policy is not RestartPolicy.NEVER):
+        return []
+    slots = books.failures.repeated(job)
+    return slots if slots and _seats(books, job, [0], slots) is not None else []
 
 
 def choose(books: Books, time_ms: int) -> Reservation | None:
@@ -76,7 +114,7 @@ def choose(books: Books, time_ms: int) -> Reservation | None:
     first = time_ms // TURN_MS * KINDS_MAX % len(kinds) if len(kinds) > KINDS_MAX else 0
     for job, ordinals in list(kinds.values())[first : first + KINDS_MAX]:
         with books.jobs.guard(job, "reserving capacity"):
-            seats = _seats(books, job, ordinals)
+            seats = _seats(books, job, ordinals, excluded_nodes(books, job))
         if seats is not None:
             return Reservation(job.number, job.version, time_ms, seats)
     return NOBODYS if vain else None
@@ -109,6 +147,8 @@ def starving(
         job = jobs.by_number[number]
         if job.number in nominated:
             continue  # others make room for it already
+        if job.spec.gang and books.has_stopping_member(job):
+            continue  # the reservation would cover only part of the gang
         rows = job.newest[job.newest != NONE]
         if len(rows) and books.attempts.placed_ms.gather(rows).max() > since_ms:
             continue
@@ -128,13 +168,14 @@ def _began_ms(job: JobRecord) -> int:
     return standing.run_ms if standing.run_ms > standing.time_ms else standing.time_ms
 
 
-def _seats(books: Books, job: JobRecord, ordinals: list[int]) -> tuple[Seat, ...] | None:
+def _seats(books: Books, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()) -> tuple[Seat, ...] | None:
     """Room for all of these, or None."""
     nodes = world(books, ())
     request = request_for(job, nodes.resources)
     if request.lacks(nodes):
         return None
     fits, lacks = nodes.ready & filters.large_enough(nodes, request.need), np.zeros(len(nodes), dtype=np.int64)
+    fits[list(excluded)] = False
     for admits in filters.by_marks(nodes, request):
         fits &= admits
     for whole, used, need in zip(nodes.capacity, nodes.used, request.need, strict=True):
@@ -158,14 +199,17 @@ def _room(books: Books, job: JobRecord, slot: int) -> int:
     left = np.array(nodes.room.sizes[slot])
     devices = np.array(nodes.gpus.free_of(slot))
     for row in nodes.rows[slot]:
-        if books.job_of(row).spec.workload.kind == "service" and not attempts.stop_index[row]:
+        owner = books.job_of(row)
+        stays = owner.spec.workload.kind == "service" or (owner is job and job.spec.gang)  # members wait for each other
+        if stays and not attempts.stop_index[row]:
             left -= nodes.vector(attempts.need(row))
             if any(port in job.ports for port in attempts.ports.get(row, ())):
                 return 0
         elif (held := attempts.gpus.get(row)) is not None:
             devices[list(held.devices)] += held.thousandths
     for other, _ in standing_on(books, slot) if len(books.nominations) else ():
-        left -= nodes.vector(other.need)
+        if other is not job:
+            left -= nodes.vector(other.need)
     asked = zip(left.tolist(), nodes.vector(job.need), strict=True)
     most = max(0, min((have // need for have, need in asked if need), default=256))
     if job.ports:

@@ -44,6 +44,7 @@ from scheduler.state import (
     views,
 )
 from scheduler.state.books import Books
+from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState, thaw
@@ -207,6 +208,16 @@ class State:
             node = self.books.nodes.names[each.slot]
             found[allocation, attempt] = commands.Placement(allocation, attempt, job.version, node, each.generation)
         return found
+
+    def excluded_nodes(self, job: JobRecord) -> list[int]:
+        """Return the slots of the nodes that the job must not use now because it keeps failing there."""
+        return reserving.excluded_nodes(self.books, job)
+
+    def suspect_nodes(self) -> list[str]:
+        """Return the nodes on which jobs fail that work elsewhere."""
+        nodes = self.books.nodes
+        slots = [slot for slot, _ in self.books.failures.suspects.items()]
+        return sorted(nodes.names[slot] for slot in slots if nodes.slot_of.get(nodes.names[slot]) == slot)
 
     def job_version(self, job: str) -> int:
         """The job's version, 0 when there is no such job."""

@@ -106,6 +106,7 @@ def _put(books: Books, job: JobRecord, command: SubmitJob, index: int, *, create
     """Make the specification the job's next version; returns what its rollout did at once."""
     spec, before = command.job, None if created else job.spec
     same_shape = not created and not job.stopped and rolling.shape(job.spec) == rolling.shape(spec)
+    same_shape = same_shape and not job.gang_failed  # any change restarts a failed gang as a whole
     run_waits = before is not None and before.timetable != ONCE and len(job.waiting) == job.replicas > 0
     job.submitted_index, job.submitted_ms = index, command.time_ms
     books.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)

@@ -83,6 +83,8 @@ def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
     if job.quarantine:
         return JobState.QUARANTINED.value
     complete, broken = _settled(books, job)
+    if job.gang_failed and not tally[AllocationState.STOPPING]:
+        broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
         replicas=job.replicas,

@@ -199,6 +199,7 @@ def test_a_state_that_an_older_program_wrote_is_what_this_one_makes_of_the_same_
     written = lzma.decompress((Path(state_views.__file__).parent / "state-4.xz").read_bytes())
     today = small_history().state
     again = read_back(today, written)
+    again.books.failures = today.books.failures  # format 4 has no failure records
     assert again.digest() == today.digest()
     assert whole(again) == whole(today)
 

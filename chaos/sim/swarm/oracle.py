@@ -20,6 +20,7 @@ from scheduler.state import State
 from scheduler.state.allocations import NONE
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
+from scheduler.state.preempting import standing_on
 
 
 class ReplicaView(Protocol):
@@ -162,7 +163,9 @@ def _fits(state: State, record: JobRecord, entry: Registration, node: str) -> bo
         ):
             return False
     slot, attempts = state.books.nodes.slot_of[node], state.books.attempts
-    if state.books.reservations.kept_from(record, slot) is not None:
+    if state.books.reservations.kept_from(record, slot) is not None or slot in state.excluded_nodes(record):
+        return False
+    if any(each.held and job is not record for job, each in standing_on(state.books, slot)):
         return False
     used, devices = Counter[str](), Counter[int]()
     for row in _staying(state, record, slot):

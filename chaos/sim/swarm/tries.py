@@ -54,7 +54,7 @@ def mistried(state: State, *, wall_is_even: bool = True) -> str:
         wall_is_even: no replica's wall clock jumped, by which pauses count.
     """
     for record in state.books.jobs:
-        if record.stopped or record.awaits_its_time:
+        if record.stopped or record.awaits_its_time or record.gang_failed:
             continue
         for ordinal in range(record.replicas):
             tries, whole = _tried(state, record, ordinal)

@@ -12,11 +12,16 @@ from chaos.trace.events import Event, Trace
 
 
 def gangs_whole(trace: Trace) -> Finding:
-    """No committed plan leaves a gang half placed; one of it that ended may come back alone."""
+    """No committed plan leaves a gang half placed.
+
+    A member that ended may come back alone.  Members stopped by a requeue must come back together, except those
+    whose node was lost meanwhile.
+    """
     verdict = Verdict("gangs-whole")
-    for life, events in longest_views(trace, "job", "place"):
+    for life, events in longest_views(trace, "job", "place", "preempt", "node"):
         wanted: dict[str, Event] = {}
         placed: dict[str, set[str]] = {}
+        bound: dict[str, Event] = {}
         fresh: dict[str, Event] = {}
         """Gangs of which something was placed at the index that is read."""
         for event in events:
@@ -39,7 +44,14 @@ def gangs_whole(trace: Trace) -> Finding:
                     wanted[job] = event
                 else:
                     wanted.pop(job, None)
+            elif event.f.get("gang") == "requeue":
+                placed.get(job, set()).difference_update(event.many("victims"))
+            elif event.f.get("do") == "lost":
+                for allocation, bind in bound.items():
+                    if bind.text("node") == event.text("node"):
+                        placed.get(bind.text("job"), set()).add(allocation)
             elif event.f.get("do") == "bind":
+                bound[event.text("allocation")] = event
                 placed.setdefault(job, set()).add(event.text("allocation"))
                 if job in wanted:
                     fresh[job] = event
