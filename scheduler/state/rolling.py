@@ -112,7 +112,8 @@ def _rows_of(books: Books, job: JobRecord, revision: Revision) -> Int64s:
     """Return the newest attempts of a job that belong to a revision."""
     rows = job.newest[job.newest != NONE]
     versions = books.attempts.version.gather(rows)
-    return rows[(revision.version <= versions) & (versions <= revision.last_version)]
+    selected: Int64s = rows[(revision.version <= versions) & (versions <= revision.last_version)]
+    return selected
 
 
 def mark_stable(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Change]:
