@@ -1,4 +1,4 @@
-# Skerry's gates.  `make demo` and `make test` do all the set-up on a fresh Linux machine with Python 3.11+.
+# Every target does its own setup on a fresh Linux machine with Python 3.11+.
 PYTHON ?= $(shell tools/python)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -9,8 +9,10 @@ FUZZ_S := 600
 JOB_EXAMPLES := 10000
 COMMIT = $(shell git rev-parse --short HEAD 2>/dev/null || echo sim)
 PACKAGES := skerry raft cluster scheduler agents chaos
+SYSTEM_TESTS := tests/integration tests/e2e
+PYTEST := $(BIN)/python -m pytest --quiet --numprocesses auto
 
-.PHONY: install demo test lint bench soak docs clean system-packages image
+.PHONY: install demo test test-system lint bench soak docs clean system-packages image
 .DELETE_ON_ERROR:
 
 install: $(STAMP)
@@ -26,8 +28,13 @@ $(STAMP): pyproject.toml constraints.txt tools/system-packages
 demo: $(STAMP)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" examples/demo.sh
 
-test: $(STAMP) system-packages
-	@tools/test $(PYTEST_FLAGS)
+# Unit and simulation tests. They need no root, Docker, QEMU or browser.
+test: $(STAMP)
+	@$(PYTEST) tests $(addprefix --ignore=,$(SYSTEM_TESTS)) --dist worksteal $(PYTEST_FLAGS)
+
+# Tests with real processes. Those that need root, Docker, QEMU or a browser are skipped where that is missing.
+test-system: $(STAMP) system-packages
+	@$(PYTEST) $(SYSTEM_TESTS) --dist loadgroup $(PYTEST_FLAGS)
 
 system-packages:
 	@tools/system-packages test
@@ -40,12 +47,11 @@ lint: $(STAMP)
 
 bench: $(STAMP)
 	@mkdir -p out/bench
-	@PATH="$(CURDIR)/$(BIN):$$PATH" skerry bench raft --docs docs/benchmarks.md -o json
+	@$(BIN)/python -m benchmarks raft --docs docs/benchmarks.md -o json
 
-# Hours: whole clusters from SIM_SEEDS seeds, the schedules of consensus from SEEDS, its small scopes whole, and
-# FUZZ_S seconds of spoiled input for every decoder. JOB_EXAMPLES jobs are generated from the job schema.
-# Interrupted, it goes on with the seeds that are missing; report.txt in the commit's folder says what all of them found.
-soak: $(STAMP) system-packages
+# Takes hours: SIM_SEEDS whole-cluster seeds, the Raft model checker, SEEDS Raft schedules, JOB_EXAMPLES generated jobs,
+# and FUZZ_S seconds of fuzzing per decoder. An interrupted run resumes; the results are in out/soak/COMMIT/report.txt.
+soak: $(STAMP)
 	@mkdir -p out/soak
 	$(BIN)/python -m chaos.sim.swarm.soak out/soak/$(COMMIT) $(SIM_SEEDS)
 	@$(BIN)/python -m chaos.exhaustive > out/soak/exhaustive.json
@@ -53,7 +59,7 @@ soak: $(STAMP) system-packages
 	@SKERRY_JOB_EXAMPLES=$(JOB_EXAMPLES) $(BIN)/python -m pytest tests/unit/test_job_schema.py -o timeout=0 $(PYTEST_FLAGS)
 	@SKERRY_FUZZ_S=$(FUZZ_S) $(BIN)/python -m pytest tests/unit/test_decoders_fuzzed.py -o timeout=0 $(PYTEST_FLAGS)
 
-# BASE_IMAGE=NAME chooses what it starts from; see docs/compose.md.
+# BASE_IMAGE=NAME selects the base image; see docs/compose.md.
 IMAGE ?= skerry:local
 image:
 	@tools/image $(IMAGE)

@@ -38,7 +38,7 @@ x-replica: &replica
 
 x-replica-environment: &replica-environment
   <<: *environment
-  SKERRY_REPLICA_DIR: /var/lib/skerry/data/replica
+  SKERRY_REPLICA_DATA_DIR: /var/lib/skerry/data/replica
   SKERRY_REPLICA_LISTEN_LINKS: 0.0.0.0:7100
   SKERRY_REPLICA_LISTEN_API: 0.0.0.0:7200
   SKERRY_REPLICA_API_PEERS: n1=n1:7200,n2=n2:7200,n3=n3:7200
@@ -53,7 +53,7 @@ x-agent: &agent
 
 x-agent-environment: &agent-environment
   <<: *environment
-  SKERRY_AGENT_DIR: /var/lib/skerry/data/agent
+  SKERRY_AGENT_DATA_DIR: /var/lib/skerry/data/agent
   SKERRY_AGENT_CPU: "1"
   SKERRY_AGENT_MEMORY: 1Gi
   SKERRY_AGENT_STOP_WORKLOADS_ON_EXIT: "true"

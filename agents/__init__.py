@@ -1,1 +1,1 @@
-"""Running it on a node: the agent, and below it the sandboxer."""
+"""The node side of Skerry: the agent, which talks to the replicas, and the sandboxer, which runs workloads."""

@@ -1,11 +1,8 @@
-"""The node agent: one process a node, between the cluster's replicas and the sandboxer.
+"""The node agent process: startup, shutdown, and wiring between the replica session and the sandboxer.
 
-Owns: wiring, the order of starting and ending, what a signal means.
-Must not know: rules about workloads (`agents.reconcile`) or frames (`agents.session`).
-
-The agent never forks a workload: the sandboxer is their parent and outlives it.  Killed or
-ended, an agent leaves workloads running, and the next one on the directory adopts them; with
-``agent.stop_workloads_on_exit`` an *ordered* end stops everything and reports the exits first.
+The agent never forks a workload. The sandboxer is the parent of all workloads and outlives the agent, so they keep
+running when the agent exits, and the next agent on the same data directory adopts them. With
+``agent.stop_workloads_on_exit``, a graceful shutdown first stops them and reports their exits.
 """
 
 from __future__ import annotations
@@ -55,17 +52,17 @@ log = structlog.get_logger(__name__)
 
 EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_ALLOWED, EXIT_BUG = 0, 1, 2, 5, 70
 LEAVING_S = 2.0
-"""For the cluster to learn that nothing new belongs on this node."""
+"""How long a graceful shutdown waits for the cluster to accept the node's ``leaving`` taint."""
 FINAL_REPORTS_S = 3.0
 SANDBOXER_PAUSE_S = 1.0
 SANDBOXER_GONE_PAUSE_S = 0.1
-"""Before the next connection, so that a sandboxer that keeps dying does not keep a processor busy."""
+"""Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
 SANDBOXER_ATTEMPTS = 5
-"""Failed starts of the sandboxer, or questions to it, in a row before the agent gives up."""
+"""Consecutive failures to start or reach the sandboxer before the agent exits."""
 
 
 class Agent:
-    """The state of one agent process; is the `agents.session.Host` of its sessions."""
+    """One node's agent. Implements `SessionHandler` for its sessions with the replicas."""
 
     def __init__(
         self,
@@ -104,7 +101,7 @@ class Agent:
         self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.dice, host.network)
         self._client: SandboxClient | None = None
         self._sandboxer = ""
-        """Incarnation of the sandboxer that is or was served last."""
+        """Incarnation of the current or most recent sandboxer."""
         self._runner: Runner | None = None
         self._committed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -113,12 +110,12 @@ class Agent:
         self._admitted = asyncio.Event()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Work until `stop` is set.
+        """Run until `stop` is set.
 
         Raises:
-            SandboxerUnavailable: no sandboxer can be started here.
-            SandboxerGone: the one that is here does not answer.
-            NotAdmitted: the cluster refuses this node for good.
+            SandboxerUnavailable: The sandboxer cannot be started.
+            SandboxerGone: The sandboxer is running but does not respond.
+            NotAdmitted: The cluster permanently rejects this node.
         """
         work = asyncio.create_task(self._work(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")
@@ -133,14 +130,14 @@ class Agent:
                 await work
 
     async def _work(self) -> None:
-        """Connections to the sandboxer, one after the other; each has its own session."""
+        """Connect to the sandboxer, and reconnect whenever it goes away. Each connection gets new sessions."""
         failures = 0
         while True:
             try:
                 client = await self._connect()
-            except (SandboxerUnavailable, SandboxerGone) as error:  # the latter: one is there, and does not answer yet
+            except (SandboxerUnavailable, SandboxerGone) as error:  # SandboxerGone: it runs but does not respond yet
                 failures += 1
-                log.error("no sandboxer", why=error.message, hint=error.hint, attempt=failures)
+                log.error("cannot connect to the sandboxer", why=error.message, hint=error.hint, attempt=failures)
                 if failures >= SANDBOXER_ATTEMPTS:
                     raise
                 await asyncio.sleep(SANDBOXER_PAUSE_S)
@@ -155,7 +152,7 @@ class Agent:
                 await client.close()
 
     async def _serve(self, client: SandboxClient) -> None:
-        """Work with one sandboxer; raises SandboxerGone when it goes."""
+        """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
         runner = Runner(
             client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, changed=self.news.set,
             collector=self._collector,
@@ -179,7 +176,7 @@ class Agent:
             self._client = self._runner = None
 
     async def _until_ordered(self, work: Awaitable[None]) -> None:
-        """The sandboxer's going is the aim, not a failure, once its shutdown was ordered."""
+        """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
         try:
             await work
         except BaseExceptionGroup as group:
@@ -189,19 +186,19 @@ class Agent:
             self._drained.set()
 
     async def _stop_workloads(self) -> None:
-        """Stop everything through the sandboxer, then see the exits committed, as long as that may take.
+        """Stop all workloads, then wait briefly for their exits to be committed.
 
-        The cluster hears of it first: what ends here would otherwise be placed here again, and wait for this node.
+        The node is tainted first. Otherwise the scheduler could place the replacements on this same node.
         """
         client, runner = self._client, self._runner
         if client is None or runner is None:
-            log.warning("no sandboxer to stop workloads with")
+            log.warning("cannot stop workloads: not connected to the sandboxer")
             return
         self._ending = True
         runner.starts_allowed = False
         if self._dialer.connected:
             self._admitted.clear()
-            self.news.set()  # the session sees that this node is not what it was
+            self.news.set()  # the session notices the new taint and re-registers
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVING_S):
                     await self._admitted.wait()
@@ -209,7 +206,7 @@ class Agent:
         try:
             await client.shutdown(stop_workloads=True)
         except SkerryError as error:
-            log.warning("sandboxer ended before it answered", why=str(error))
+            log.warning("sandboxer exited before responding", why=str(error))
         try:
             async with asyncio.timeout(FINAL_REPORTS_S):
                 await self._drained.wait()
@@ -219,14 +216,14 @@ class Agent:
         except TimeoutError:
             log.warning("exits not committed in time", reports=self._reporter.outstanding)
 
-    # What sessions ask of their host.
+    # SessionHandler methods.
 
     def now_ns(self) -> int:
-        """The clock of renewals and deadlines."""
+        """Return the current time on the lease clock."""
         return lease.now_ns(self._clock)
 
     def hello(self) -> AgentHello:
-        """Who this node is; the incarnation is the sandboxer's."""
+        """Build the node's registration message. The incarnation in it is the sandboxer's."""
         assert self._client is not None, "sessions exist only with a sandboxer"
         about = self._client.hello
         leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._ending else ()
@@ -240,11 +237,11 @@ class Agent:
         )  # fmt: skip
 
     def accepted(self, answer: SessionAccepted) -> None:
-        """Belong to the first cluster that accepts; SessionRejected for any other."""
+        """Bind the node to the first cluster that accepts it. Raises SessionRejected for any other cluster."""
         if answer.cluster_id and self._home.cluster_id and answer.cluster_id != self._home.cluster_id:
             raise SessionRejected(
-                f"replica {answer.replica} is of cluster {answer.cluster_id}, this node of {self._home.cluster_id}",
-                hint="give this agent the replicas of its own cluster, or an empty directory",
+                f"replica {answer.replica} is in cluster {answer.cluster_id}, this node in {self._home.cluster_id}",
+                hint="point the agent at its own cluster's replicas, or use an empty data directory",
                 refusal="wrong-cluster",
             )
         if answer.cluster_id:
@@ -254,12 +251,12 @@ class Agent:
         self.news.set()
 
     def next_heartbeat(self) -> Heartbeat:
-        """The next renewal, with what the workloads use."""
+        """Build the next heartbeat, including resource usage."""
         self._beats += 1
         return Heartbeat(self._beats, self._usage.by_allocation(), self._usage.node())
 
     def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
-        """The session's replica has a quorum behind it: the lease is prolonged, counted from the send."""
+        """Renew the lease, counting from when the confirmed heartbeat was sent."""
         self._dialer.confirmed()
         if message.replicas:
             self._dialer.learn(message.replicas)
@@ -278,23 +275,23 @@ class Agent:
             )  # fmt: skip
 
     def desired(self, wanted: Desired) -> None:
-        """Reconcile with a set; raises BadFrame for a change of one that never came."""
+        """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
         if not self._reconciler.can_take(wanted):
-            raise BadFrame(f"a replica told what has changed since index {wanted.since}, which is not known here")
+            raise BadFrame(f"a replica sent a delta against index {wanted.since}, which this agent has not seen")
         if self._runner is not None:
             self._runner.take(self._reconciler.desired(wanted))
         self.news.set()
 
     def next_status(self, now_s: float) -> Status | None:
-        """The status to send now."""
+        """Return the status message to send now, if any."""
         return self._reporter.next(now_s, known_index=self._reconciler.known_index, unknown=self._reconciler.unknown())
 
     def status_due_in(self, now_s: float) -> float | None:
-        """When to ask again."""
+        """Return the seconds until the in-flight status message must be resent."""
         return self._reporter.due_in(now_s)
 
     def status_committed(self, number: int, index: int) -> None:
-        """Reports are in the log."""
+        """Handle the commit of status message `number` at log index `index`."""
         reports = self._reporter.committed(number)
         if self._runner is not None:
             self._runner.take(self._reconciler.committed(reports, index))
@@ -307,10 +304,10 @@ class Agent:
 
 
 async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxClient:
-    """A connection to the directory's sandboxer, which is started if it does not run.
+    """Connect to the data directory's sandboxer, starting it if necessary.
 
     Raises:
-        SandboxerUnavailable: it cannot be started.
+        SandboxerUnavailable: The sandboxer cannot be started.
     """
     options = SandboxerOptions(
         node=settings.node,
@@ -325,7 +322,7 @@ async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxC
 
 
 async def run_agent(loaded: Loaded) -> int:
-    """Run an agent until SIGTERM or SIGINT; returns the process's exit code and logs why."""
+    """Run an agent until SIGTERM or SIGINT. Log any fatal error and return the exit code."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -336,13 +333,13 @@ async def run_agent(loaded: Loaded) -> int:
         log.error("agent not configured", code=error.code, why=error.message, hint=error.hint)
         return EXIT_USAGE
     except SkerryError as error:
-        log.error("agent ends", code=error.code, why=error.message, hint=error.hint)
+        log.error("agent failed", code=error.code, why=error.message, hint=error.hint)
         return EXIT_NOT_ALLOWED if error.code == "not-admitted" else EXIT_FAILED
     except OSError as error:
-        log.error("agent ends", code="agent-directory", why=str(error), hint="check agent.dir")
+        log.error("agent failed", code="agent-directory", why=str(error), hint="check agent.data_dir")
         return EXIT_FAILED
     except Exception as error:
-        log.error("agent ends on an internal error", code="internal", exc_info=error)
+        log.error("agent failed with an internal error", code="internal", exc_info=error)
         return EXIT_BUG
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -369,13 +366,13 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
             tracer.close()
     finally:
         home.close()
-    log.info("agent ended")
+    log.info("agent stopped")
     return EXIT_DONE
 
 
 def main_agent(loaded: Loaded) -> int:
-    """Run an agent as this process's whole work; returns its exit code.  The caller sets up logging."""
+    """Run the agent process and return its exit code. The caller sets up logging."""
     if not __debug__:
-        log.error("agent ends", code="no-assertions", why="python -O removes checks", hint="start it without -O")
+        log.error("agent failed", code="no-assertions", why="python -O removes checks", hint="start it without -O")
         return EXIT_USAGE
     return uvloop.run(run_agent(loaded))

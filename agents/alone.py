@@ -1,8 +1,3 @@
-"""Awaiting work that may fail at the very moment in which its waiter is cancelled.
-
-Owns: that such a cancellation is not lost.  Must not know: what the work is.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -13,11 +8,11 @@ T = TypeVar("T")
 
 
 async def alone(work: Coroutine[Any, Any, T]) -> T:
-    """The work's result, from a task of its own; for loops that go on when it has failed.
+    """Await `work` in a separate task, so that the caller's cancellation is never lost.
 
-    A TaskGroup that is cancelled while one of its tasks fails raises the failure, and the cancellation is forgotten
-    (nor does ``Task.cancelling`` tell: a failure alone leaves it above zero).  A loop that takes the failure for the
-    end of this round would then go round for ever, and whoever cancelled it waits.
+    A TaskGroup that is cancelled while one of its tasks fails raises the failure and swallows the cancellation.
+    ``Task.cancelling`` does not help, because a failure alone also leaves it above zero. A retry loop that catches the
+    failure would then never exit.
     """
     task = asyncio.ensure_future(work)
     try:
@@ -26,6 +21,6 @@ async def alone(work: Coroutine[Any, Any, T]) -> T:
         task.cancel()
         await asyncio.wait({task})
         if not task.cancelled():
-            task.exception()  # it failed as well; that does not matter any more
+            task.exception()  # mark any exception as retrieved; the cancellation wins
         raise
     return task.result()

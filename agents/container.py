@@ -1,20 +1,14 @@
-"""``python -m agents.container COMMAND…``: make a container fit for an agent, then become COMMAND.
+"""Container entry point: prepare cgroups and /proc for an agent, then exec the given command.
 
-Owns: which of the container's own cgroups an agent may work in, making them writable, and what covers /proc.
-Must not know: Docker, workloads, or the agent's settings but for where its cgroups go.
+Usage: ``python -m agents.container COMMAND…``
 
-A container engine shows a container its own cgroups, read-only.  Two arrangements occur:
+A container engine mounts the container's cgroups read-only, so they are remounted read-write (needs CAP_SYS_ADMIN). On
+cgroup v2, a cgroup that delegates controllers may not contain processes ("no internal processes", cgroup-v2.rst), so
+the container's processes are first moved to a leaf. The agent's cgroups always live below the container's, so the
+engine removes them with the container.
 
-- v1: one mount a controller.  They are remounted read-write (this needs CAP_SYS_ADMIN); the agent's tree is
-  made beside the container's processes, below the container's own cgroup.
-- v2: one mount.  A group that hands controllers to its children may hold no processes itself ("no internal
-  processes", cgroup-v2.rst), so all processes of the container move to a leaf first.
-
-The engine removes a container's cgroups with all that is below them: whatever becomes of the agent, nothing is left.
-Where the engine shows the whole hierarchy instead, the agent is told to work below the container's own group.
-
-An engine also covers parts of /proc.  The kernel lets a user namespace mount a /proc of its own only where one is
-fully visible (user_namespaces(7)), so the covers are taken off: workloads get their own /proc in any case.
+The engine also masks parts of /proc. A user namespace may mount its own /proc only if one is fully visible
+(user_namespaces(7)), so the masks are unmounted. Workloads get their own /proc anyway.
 """
 
 from __future__ import annotations
@@ -31,22 +25,22 @@ MNT_DETACH: Final = 0x2
 MS_RDONLY_CLEARED: Final = 0x1000 | 0x20  # MS_BIND | MS_REMOUNT, without MS_RDONLY
 MS_NOSUID_NODEV_NOEXEC: Final = 0x2 | 0x4 | 0x8
 LEAF: Final = "container"
-"""The v2 group that the container's own processes move to."""
+"""The v2 leaf cgroup that the container's own processes move to."""
 ROOT_VARIABLE: Final = "SKERRY_AGENT_SANDBOX_ROOT"
 V1_NEEDED: Final = frozenset(("pids", "memory", "cpu", "cpuacct", "freezer"))
 MOVES_MAX: Final = 8
-"""Rounds of moving processes: each may have forked while it was moved."""
+"""Maximum passes over the process list. Processes may fork while they are being moved."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to do before the agent starts.
+    """Setup steps to run before the agent starts.
 
     Attributes:
-        remount: mount points to make writable.
-        emptied: the v2 group to move processes out of; "" = none.
-        root: the container's own group below the mount points; "" = the mount points themselves.
-        covers: mount points on parts of /proc, innermost first.
+        remount: Mount points to make writable.
+        cgroup_to_empty: The v2 cgroup to move processes out of, or "".
+        root: The container's cgroup relative to the mount points, or "" for the mount points themselves.
+        proc_masks: Mounts that mask parts of /proc, innermost first.
     """
 
     remount: tuple[str, ...]
@@ -56,11 +50,7 @@ class Plan:
 
 
 def plan(mountinfo: str, membership: str) -> Plan:
-    """Decide from the texts of /proc/self/mountinfo (proc(5)) and /proc/self/cgroup (cgroups(7)).
-
-    A process in no container finds itself in the root group of what it sees; then only what is read-only is
-    made writable, and nothing is moved: the real root may hold processes and children.
-    """
+    """Compute the setup steps from the contents of /proc/self/mountinfo (proc(5)) and /proc/self/cgroup."""
     paths = _membership(membership)
     remount: list[str] = []
     emptied, roots = "", []
@@ -87,7 +77,7 @@ def plan(mountinfo: str, membership: str) -> Plan:
 
 
 def _membership(text: str) -> dict[str, str]:
-    """Controller → path of the own group; "" is v2."""
+    """Parse /proc/self/cgroup into {controller: cgroup path}. The key "" is the v2 hierarchy."""
     paths: dict[str, str] = {}
     for line in text.splitlines():
         _, _, rest = line.partition(":")
@@ -102,7 +92,7 @@ def _is_v2_alone(paths: Mapping[str, str]) -> bool:
 
 
 def _mounts(text: str) -> list[tuple[str, str, bool, str, list[str]]]:
-    """(mount point, root shown there, writable, kind, super options) of every mount."""
+    """Parse mountinfo into (mount point, mount root, writable, file system type, super options) tuples."""
     found = []
     for line in text.splitlines():
         before, _, after = line.partition(" - ")
@@ -113,13 +103,13 @@ def _mounts(text: str) -> list[tuple[str, str, bool, str, list[str]]]:
 
 
 def _below(path: str, shown: str) -> str:
-    """The own group relative to what the mount shows; "" when the mount shows just it, or is foreign."""
+    """Return `path` relative to the mount's root, or "" if it is the root or lies outside it."""
     relative = os.path.relpath(path, shown)
     return "" if relative == "." or relative.startswith("..") else relative
 
 
 def carry_out(chosen: Plan) -> None:
-    """Remount, uncover and move; raises OSError."""
+    """Remount the cgroups, move processes and unmask /proc. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
     flags = ctypes.c_ulong(MS_RDONLY_CLEARED | MS_NOSUID_NODEV_NOEXEC)
     for point in chosen.remount:
@@ -127,7 +117,7 @@ def carry_out(chosen: Plan) -> None:
     if chosen.emptied:
         _empty(chosen.emptied)
     for point in chosen.covers:
-        _check(libc.umount2(os.fsencode(point), MNT_DETACH), f"cannot uncover {point}")
+        _check(libc.umount2(os.fsencode(point), MNT_DETACH), f"cannot unmask {point}")
 
 
 def _check(result: int, what: str) -> None:
@@ -137,10 +127,10 @@ def _check(result: int, what: str) -> None:
 
 
 def _empty(group: str) -> None:
-    """Move every process of a v2 group to its leaf, so that it may have children with controllers.
+    """Move every process of a v2 cgroup to a leaf, so that the cgroup can delegate controllers.
 
     Raises:
-        OSError: it cannot be written, or processes kept coming.
+        OSError: The cgroup is not writable, or new processes kept appearing.
     """
     leaf = os.path.join(group, LEAF)
     with contextlib.suppress(FileExistsError):
@@ -157,9 +147,9 @@ def _empty(group: str) -> None:
 
 
 def main(command: Sequence[str]) -> NoReturn:
-    """Prepare, then replace this process by `command`.
+    """Prepare the container, then exec `command`.
 
-    What cannot be prepared is said and left: the agent starts all the same, and shows the isolation it has.
+    A setup failure is only printed. The agent still starts, and reports its reduced isolation level.
     """
     if not command:
         sys.stderr.write("usage: python -m agents.container COMMAND [ARGUMENT…]\n")
@@ -174,7 +164,7 @@ def main(command: Sequence[str]) -> NoReturn:
             environment.setdefault(ROOT_VARIABLE, chosen.root)
         carry_out(chosen)
     except OSError as error:
-        sys.stderr.write(f"this container is not fit for all isolation: {error}\n")
+        sys.stderr.write(f"cannot enable full isolation in this container: {error}\n")
     os.execvpe(command[0], list(command), environment)  # noqa: S606  our own command line
 
 

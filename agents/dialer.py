@@ -1,13 +1,3 @@
-"""Keeping a session: which replica to dial next, when, and when to give up.
-
-Owns: the order of replicas, the back-off and what a refusal means.
-Must not know: what is said in a session.
-
-Any replica will do.  A session that ends is followed at once, with jitter, by the next replica in
-the list; only whole rounds without success make the pauses grow.  A replica that sends the agent to its
-node's owner is obeyed with the next dial, and forgotten with the one after.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -26,24 +16,25 @@ from raft.protocols import Dice
 log = structlog.get_logger(__name__)
 
 FATAL_REFUSALS = frozenset({"bad-token", "wrong-cluster", "protocol-version"})
-"""Waiting does not cure these."""
+"""Rejection codes that retrying cannot fix."""
 PASSING_REFUSALS = frozenset(
     {"no-quorum", "not-leader", "outcome-unknown", "not-formed", "overloaded", "state-diverged"}
 )
-"""Nobody has to do anything about the agent: the next replica will do, or the next leader."""
+"""Rejection codes that clear up with another replica or a new leader."""
 PAUSE_FIRST_S = 0.1
 PAUSE_MAX_S = 3.0
 STEP_S_MAX = 10.0
-"""Last guard: no dial may hold up the next one for longer, whatever a broken connection does."""
+"""Hard limit on one connection attempt, in case a broken connection ignores the other timeouts."""
 ROUNDS_REFUSED_MAX = 2
 CONNECTIONS_MAX = 4
 
 
 class Rotation:
-    """Whom to dial and how long to wait before (pure; chance comes in).
+    """Choose the next replica to dial and the backoff before dialing it. Does no I/O.
 
-    Gives up when every answer of `ROUNDS_REFUSED_MAX` whole rounds was a fatal refusal and no
-    replica ever accepted this process: one misconfigured replica never ends a working agent.
+    Replicas are tried round-robin, and the backoff grows only after a whole round fails. The rotation gives up after
+    `REJECTED_ROUNDS_MAX` rounds' worth of fatal rejections, but only if no replica ever accepted this process. One
+    misconfigured replica therefore cannot stop a working agent.
     """
 
     def __init__(self, replicas: tuple[str, ...], dice: Dice) -> None:
@@ -55,7 +46,7 @@ class Rotation:
         self._refusals = 0
         self._ever_accepted = False
         self._place_of: dict[str, int] = {}
-        """Which address a replica answered at."""
+        """Replica ID -> index of its address in `_replicas`."""
 
     @property
     def address(self) -> str:
@@ -63,21 +54,21 @@ class Rotation:
         return self._replicas[self._at]
 
     def learn(self, added: tuple[str, ...]) -> None:
-        """These replicas joined the cluster later; they come after those of the configuration."""
+        """Append the addresses of replicas that joined the cluster after the agent was configured."""
         known = len(self._configured)
         self._replicas = (*self._configured, *(each for each in added if each not in self._configured))
         self._place_of = {replica: place for replica, place in self._place_of.items() if place < known}
         self._at %= len(self._replicas)
 
     def accepted(self, replica: str) -> None:
-        """A session with `replica` stands."""
+        """Record that `replica` accepted a session at the current address."""
         self._ever_accepted = True
         self._place_of[replica] = self._at
 
     def sent_to(self, replica: str) -> float:
-        """The session ended because `replica` owns this node: it is next; returns the pause in seconds.
+        """Follow a redirect to `replica`, which owns this node, and return the backoff in seconds.
 
-        Where its address is not known yet, the next one that is not known to be another replica's.
+        If its address is unknown, pick the next address that is not known to belong to another replica.
         """
         pause_s = self.failed(fatal=False)
         known = self._place_of.get(replica)
@@ -89,11 +80,11 @@ class Rotation:
         return pause_s
 
     def confirmed(self) -> None:
-        """The session carries heartbeats: the next loss begins with short pauses again."""
+        """Reset the backoff after a confirmed heartbeat."""
         self._failures = 0
 
     def failed(self, *, fatal: bool) -> float:
-        """A dial or session ended; moves on to the next replica and returns the pause in seconds."""
+        """Advance to the next replica after a failure, and return the backoff in seconds."""
         self._at = (self._at + 1) % len(self._replicas)
         self._refusals += 1 if fatal else 0
         rounds = self._failures // len(self._replicas)
@@ -103,12 +94,12 @@ class Rotation:
 
     @property
     def hopeless(self) -> bool:
-        """Whether everyone who answers refuses, and always has."""
+        """Whether the agent was never accepted and has had too many fatal rejections."""
         return not self._ever_accepted and self._refusals >= ROUNDS_REFUSED_MAX * len(self._replicas)
 
 
 class Dialer:
-    """Dials for ever, one session at a time."""
+    """Keep one session open, reconnecting to the next replica whenever it ends."""
 
     def __init__(
         self,
@@ -128,22 +119,22 @@ class Dialer:
 
     @property
     def connected(self) -> bool:
-        """Whether a session stands now."""
+        """Whether a session is currently open."""
         return self._session is not None
 
     def confirmed(self) -> None:
-        """A heartbeat of the present session was confirmed."""
+        """Reset the backoff after a confirmed heartbeat."""
         self._rotation.confirmed()
 
     def learn(self, added: tuple[str, ...]) -> None:
-        """Further replicas can be dialled; see `Rotation.learn`."""
+        """See `ReplicaRotation.add_replicas`."""
         self._rotation.learn(added)
 
     async def run(self, *, heartbeat_s: float, confirm_timeout_s: float) -> None:
-        """Keep a session until cancelled (which says goodbye).
+        """Keep a session open until cancelled, then send a goodbye.
 
         Raises:
-            NotAdmitted: see `Rotation`.
+            NotAdmitted: The cluster permanently rejects this agent. See `ReplicaRotation`.
         """
         async with self._network.client(connections_max=CONNECTIONS_MAX, reuse=False) as client:
             while True:
@@ -151,7 +142,7 @@ class Dialer:
                 await asyncio.sleep(pause_s)
 
     async def _once(self, client: Client, heartbeat_s: float, confirm_timeout_s: float) -> float:
-        """One session from dial to end; returns the pause before the next."""
+        """Dial and run one session. Return the backoff in seconds before the next one."""
         address = self._rotation.address
         session: Session | None = None
         try:
@@ -166,9 +157,9 @@ class Dialer:
                 self._tracer.emit("conn", peer=address, what="refused", why=error.message)
             owner = str(error.details.get("owner", ""))
             if owner:
-                log.info("dialling anew", replica=owner, address=address, why=error.message)
+                log.info("reconnecting", replica=owner, address=address, why=error.message)
                 return self._rotation.sent_to(owner)
-            log.warning("session lost" if session else "replica not reached", address=address, why=error.message)
+            log.warning("session lost" if session else "replica unreachable", address=address, why=error.message)
             return self._rotation.failed(fatal=False)
         finally:
             self._session = None
@@ -181,17 +172,19 @@ class Dialer:
         fatal = code in FATAL_REFUSALS
         self._tracer.emit("conn", peer=address, what="refused", why=code)
         tell = log.warning if code in PASSING_REFUSALS else log.error
-        tell("replica refuses this agent", address=address, code=code, why=error.message, hint=error.hint)
+        tell("replica rejected this agent", address=address, code=code, why=error.message, hint=error.hint)
         pause_s = self._rotation.failed(fatal=fatal)
         if self._rotation.hopeless:
             raise NotAdmitted(
-                f"no replica admits this agent; {address} says {code}: {error.message}", hint=error.hint, refusal=code
+                f"no replica accepts this agent; {address} returned {code}: {error.message}",
+                hint=error.hint,
+                refusal=code,
             )
         return pause_s
 
 
 async def _bounded(dialling: Coroutine[Any, Any, Session], address: str) -> Session:
-    """The session, or SessionLost: also when a broken connection neither answers nor lets itself be cancelled."""
+    """Await a dial with a hard timeout. Raises SessionLost even if the dial ignores cancellation."""
     task = asyncio.ensure_future(dialling)
     try:
         done, _ = await asyncio.wait({task}, timeout=STEP_S_MAX)

@@ -1,7 +1,4 @@
-"""What can go wrong on a node, in words a person can act upon.
-
-Owns: the errors of the agent.  Must not know: how they are shown or retried.
-"""
+"""Agent errors, and helpers for handling failures raised by a TaskGroup."""
 
 from __future__ import annotations
 
@@ -13,13 +10,13 @@ _E = TypeVar("_E", bound=BaseException)
 
 
 class AgentError(SkerryError):
-    """The agent cannot go on."""
+    """Base class of agent errors."""
 
     code = "agent-error"
 
 
 class DirectoryInUse(AgentError):
-    """Another live agent holds the data directory."""
+    """Another running agent has locked the data directory."""
 
     code = "agent-dir-in-use"
     retryable = True
@@ -32,39 +29,39 @@ class ForeignDirectory(AgentError):
 
 
 class BadAgentConfig(AgentError):
-    """The configuration cannot work, whatever the cluster says."""
+    """The agent's configuration is invalid."""
 
     code = "agent-config"
 
 
 class SessionLost(AgentError):
-    """The session with a replica ended; the agent dials again."""
+    """The session with a replica ended. The agent will reconnect."""
 
     code = "session-lost"
     retryable = True
 
 
 class BadFrame(SessionLost):
-    """A replica sent what no correct replica sends; its link is closed."""
+    """A replica violated the protocol. The agent closes the connection."""
 
     code = "protocol-violation"
 
 
 class SessionRejected(AgentError):
-    """A replica refused the session; ``details["refusal"]`` is its code."""
+    """A replica rejected the session. ``details["refusal"]`` holds its error code."""
 
     code = "session-refused"
     retryable = True
 
 
 class NotAdmitted(AgentError):
-    """Every replica that answers refuses this agent for a reason that waiting does not cure."""
+    """Every reachable replica rejects this agent for a reason that retrying cannot fix."""
 
     code = "not-admitted"
 
 
 def sole(group: BaseExceptionGroup[BaseException], *kinds: type[_E]) -> _E:
-    """The error of a group whose errors are all of `kinds`, of the kind named first; else raises the group."""
+    """Return one error from `group`, preferring earlier `kinds`. Re-raise the group if it holds any other type."""
     leaves: list[BaseException] = []
     waiting: list[BaseException] = [group]
     while waiting:

@@ -1,8 +1,4 @@
-"""The agent's data directory: who owns it, and which cluster it worked for.
-
-Owns: what ``agent.json`` says, and whom it turns away.
-Must not know: sessions, the sandboxer's files beside it, or how it lies on disk (`agents.home_files`).
-"""
+"""The agent's data directory: its lock file, and ``agent.json``, which binds it to one node and cluster."""
 
 from __future__ import annotations
 
@@ -23,15 +19,15 @@ INSTALLATION_BYTES = 8
 
 
 class Identity(Struct, frozen=True):
-    """What the directory remembers over restarts."""
+    """Contents of ``agent.json``."""
 
     format: int
     node: str
     cluster_name: str
     cluster_id: str
-    """The cluster that accepted this node first, or "" before that."""
+    """The cluster that first accepted this node, or "" before that."""
     installation: str = ""
-    """Random id of this directory: two directories never work as one node at a time."""
+    """Random ID of this directory. It lets the cluster detect two agents that use the same node ID."""
 
 
 class Home:
@@ -47,19 +43,19 @@ class Home:
     def open(
         cls, directory: Path, *, node: str, cluster_name: str, files: HomeFiles | None = None, dice: Dice | None = None
     ) -> Self:
-        """Create or open `directory` for this node.
+        """Create or open `directory` and lock it.
 
         Args:
-            directory: the agent's own.
-            node: the node it is for.
-            cluster_name: the cluster it is for.
-            files: in place of the real directory's.
-            dice: in place of the kernel's.
+            directory: Path of the data directory.
+            node: The configured node ID.
+            cluster_name: The configured cluster name.
+            files: Replaces the real file system, for simulation.
+            rng: Replaces the system RNG, for simulation.
 
         Raises:
-            DirectoryInUse: another agent is alive in it.
-            ForeignDirectory: it belongs to another node or cluster, to a newer version, or is damaged.
-            OSError: it cannot be created or written.
+            DirectoryInUse: Another agent holds the lock.
+            ForeignDirectory: It belongs to another node, cluster or newer version, or is corrupt.
+            OSError: It cannot be created or written.
         """
         files = files or LockedDirectory.open(directory)
         try:
@@ -76,7 +72,7 @@ class Home:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster this node worked for last, or ""."""
+        """ID of the cluster that this node belongs to, or ""."""
         return self._identity.cluster_id
 
     @property
@@ -85,23 +81,23 @@ class Home:
         return f"{self._identity.installation}@{self._location}"
 
     def remember(self, cluster_id: str) -> None:
-        """Belong to this cluster from now on; durable on return.
+        """Durably bind the directory to `cluster_id`.
 
         Raises:
-            ForeignDirectory: it belongs to another one.
+            ForeignDirectory: It is already bound to another cluster.
         """
         if self.cluster_id == cluster_id:
             return
         if self.cluster_id:
             raise ForeignDirectory(
                 f"{self.directory} belongs to cluster {self.cluster_id}, the replica to {cluster_id}",
-                hint="give this agent the replicas of its own cluster, or an empty directory",
+                hint="point the agent at its own cluster's replicas, or use an empty data directory",
             )
         self._identity = msgspec.structs.replace(self._identity, cluster_id=cluster_id)
         _write(self._files, self._identity)
 
     def close(self) -> None:
-        """Let another agent in."""
+        """Release the lock."""
         self._files.close()
 
 
@@ -113,7 +109,7 @@ def _read(files: HomeFiles, directory: Path) -> Identity | None:
         return msgspec.json.decode(data, type=Identity)
     except UNREADABLE as error:
         raise ForeignDirectory(
-            f"{directory / IDENTITY_NAME} is damaged: {error}",
+            f"{directory / IDENTITY_NAME} is corrupt: {error}",
             hint="restore it, or remove it once no workload of this node runs",
         ) from None
 
@@ -125,7 +121,7 @@ def _write(files: HomeFiles, identity: Identity) -> None:
 def _check(identity: Identity, directory: Path, node: str, cluster_name: str) -> None:
     if identity.format > FORMAT:
         raise ForeignDirectory(
-            f"{directory} was written by a newer version (format {identity.format}, known is {FORMAT})",
+            f"{directory} was written by a newer version (format {identity.format}, supported: {FORMAT})",
             hint="use that version or a newer one",
         )
     for what, mine, theirs in (("node", node, identity.node), ("cluster", cluster_name, identity.cluster_name)):

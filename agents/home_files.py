@@ -1,8 +1,3 @@
-"""The files of an agent's directory: its lock, and ``agent.json`` replaced whole.
-
-Owns: how both are kept on a real disk.  Must not know: what ``agent.json`` says.
-"""
-
 from __future__ import annotations
 
 import fcntl
@@ -17,27 +12,27 @@ IDENTITY_NAME = "agent.json"
 
 
 class HomeFiles(Protocol):
-    """What `agents.home.Home` needs of a disk; a simulated one stands in."""
+    """File operations behind a `DataDir`. The simulator has its own implementation."""
 
     def location(self) -> str:
         """Identify the directory itself: a copy on the same machine has a different location."""
         ...
 
     def read(self) -> bytes | None:
-        """Contents of ``agent.json``; None if there is none."""
+        """Return the contents of ``agent.json``, or None if it does not exist."""
         ...
 
     def replace(self, data: bytes) -> None:
-        """Replace ``agent.json`` whole and durably: a crash leaves the old or the new one; OSError if it cannot be."""
+        """Replace ``agent.json`` atomically and durably. Raises OSError."""
         ...
 
     def close(self) -> None:
-        """Let another agent in."""
+        """Release the lock."""
         ...
 
 
 class LockedDirectory:
-    """A directory on disk, locked; the lock goes with the process, however it ends."""
+    """`DataDirFiles` on a real disk. The kernel releases the lock when the process exits."""
 
     def __init__(self, directory: Path, lock: int) -> None:
         self._directory = directory
@@ -45,7 +40,7 @@ class LockedDirectory:
 
     @classmethod
     def open(cls, directory: Path) -> Self:
-        """Create or open `directory`; raises DirectoryInUse while another agent is alive in it, or OSError."""
+        """Create or open `directory` and lock it. Raises DirectoryInUse or OSError."""
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = os.open(directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -61,14 +56,14 @@ class LockedDirectory:
         return f"{status.st_dev:x}:{status.st_ino:x}"
 
     def read(self) -> bytes | None:
-        """See `HomeFiles.read`."""
+        """See `DataDirFiles.read`."""
         try:
             return (self._directory / IDENTITY_NAME).read_bytes()
         except FileNotFoundError:
             return None
 
     def replace(self, data: bytes) -> None:
-        """See `HomeFiles.replace`."""
+        """See `DataDirFiles.replace`."""
         temporary = self._directory / f".{IDENTITY_NAME}.new"
         handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
@@ -84,7 +79,7 @@ class LockedDirectory:
             os.close(parent)
 
     def close(self) -> None:
-        """See `HomeFiles.close`."""
+        """See `DataDirFiles.close`."""
         os.close(self._lock)
 
 
@@ -94,7 +89,7 @@ def _lock(handle: int, directory: Path) -> None:
     except BlockingIOError:
         owner = os.pread(handle, 32, 0).decode("ascii", errors="replace").strip() or "unknown"
         raise DirectoryInUse(
-            f"another agent (pid {owner}) works in {directory}",
+            f"another agent (pid {owner}) is using {directory}",
             hint="stop that agent first, or give this one a directory of its own",
         ) from None
     os.ftruncate(handle, 0)

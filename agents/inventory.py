@@ -1,11 +1,7 @@
-"""What this machine offers: capacity, boot id, the address others reach it at.
+"""Detect the machine's capacity: CPU, memory, PIDs and disk.
 
-Owns: reading the kernel's own files about the machine.
-Must not know: the cluster, the sandboxer, or what runs here.
-
-The kernel's limits on the agent's own cgroup count too: an agent inside a container offers what
-the container may use.  Configuration overrides each number, so that several agents can share one
-machine, each with its part.
+The agent's own cgroup limits count too, so an agent in a container offers only what the container may use.
+Configuration can override each value, for example to let several agents share one machine.
 """
 
 from __future__ import annotations
@@ -19,14 +15,14 @@ from agents.sandboxer.cgroups.base import MEMORY_RESERVED_SHARE
 from scheduler.model import Capacity
 
 PIDS_SHARE = 2
-"""One process id in this many is offered to workloads."""
+"""Workloads may use 1/N of the machine's PIDs."""
 PIDS_OFFERED_MAX = 4_194_304
 STORAGE_RESERVED_SHARE = 10
-"""One part in this many of the disk is left to the system, as kubelet leaves it before it evicts."""
+"""1/N of the disk is reserved for the system, like kubelet's eviction threshold."""
 
 
 def boot_id(proc: Path = Path("/proc")) -> str:
-    """The kernel's random id of this boot."""
+    """Return the kernel's random ID for this boot."""
     return (proc / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
@@ -41,14 +37,14 @@ def capacity(
     proc: Path = Path("/proc"),
     sys: Path = Path("/sys"),
 ) -> Capacity:
-    """What workloads may book here; 0 = take the machine's, any other number is taken as it is.
+    """Return the node's allocatable capacity. A value of 0 is detected; any other value is used as given.
 
     Args:
-        extended: whole numbers of named resources; a machine has none by itself.
-        directory: where workloads write, whose disk counts.
+        extended: Counts of extended resources. These are never detected.
+        directory: Where workloads write. Its disk determines the storage capacity.
 
     Raises:
-        BadAgentConfig: a number is negative.
+        BadAgentConfig: A value is negative.
     """
     given = {"cpu_millicores": cpu_millicores, "memory_bytes": memory_bytes, "pids": pids, "storage": storage_bytes}
     for name, value in given.items():
@@ -64,14 +60,14 @@ def capacity(
 
 
 def machine_cpu_millicores(sys: Path = Path("/sys")) -> int:
-    """Processors that this process may run on, cut by the CPU quota of its control group."""
+    """Return the CPUs available to this process, capped by its cgroup's CPU quota."""
     count = len(os.sched_getaffinity(0)) * 1000
     quota = _quota_millicores(sys / "fs/cgroup")
     return max(1, min(count, quota) if quota else count)
 
 
 def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
-    """Physical memory, cut by the limit of the own control group, less what the system keeps."""
+    """Return physical memory, capped by this process's cgroup limit, minus the system's reserve."""
     total = _meminfo_bytes(proc / "meminfo", "MemTotal")
     for limit in (sys / "fs/cgroup/memory.max", sys / "fs/cgroup/memory/memory.limit_in_bytes"):
         value = _number(limit)
@@ -81,7 +77,7 @@ def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -
 
 
 def machine_pids(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
-    """Process ids that workloads may hold at once."""
+    """Return how many PIDs all workloads together may use."""
     total = _number(proc / "sys/kernel/pid_max") or 32_768
     for limit in (sys / "fs/cgroup/pids.max", sys / "fs/cgroup/pids/pids.max"):
         value = _number(limit)
@@ -91,10 +87,10 @@ def machine_pids(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
 
 
 def disk_bytes(directory: Path) -> int:
-    """Size of the disk that holds `directory`, less what is root's alone and what the system keeps.
+    """Return the size of the disk that holds `directory`, minus root's and the system's reserves.
 
-    What is written there already is not taken off, and whole GiB are offered: with a capacity that moved, an agent that
-    starts again would void the plans for its node.
+    The result ignores current usage and is rounded down to whole GiB. It must be stable across agent restarts, because
+    a capacity change invalidates pending plans for the node.
     """
     disk = os.statvfs(directory)
     total = (disk.f_blocks - disk.f_bfree + disk.f_bavail) * disk.f_frsize
@@ -103,7 +99,7 @@ def disk_bytes(directory: Path) -> int:
 
 
 def _quota_millicores(cgroup: Path) -> int:
-    """CPU quota in millicores, 0 = none."""
+    """Return the cgroup's CPU quota in millicores, or 0 if it has none."""
     words = _text(cgroup / "cpu.max").split()
     if len(words) == 2 and words[0].isdigit() and int(words[1]) > 0:
         return int(words[0]) * 1000 // int(words[1])
@@ -119,7 +115,7 @@ def _meminfo_bytes(path: Path, key: str) -> int:
 
 
 def _number(path: Path) -> int:
-    """A kernel file's one number; 0 for "max", "-1", nonsense or no such file."""
+    """Read one integer from a kernel file. Return 0 if the file is missing or holds "max", "-1" or other text."""
     text = _text(path)
     return int(text) if text.isdigit() else 0
 

@@ -1,10 +1,8 @@
-"""The node's lease as the agent counts it.
+"""The agent's view of the node lease: deadline, heartbeat interval and trace sampling.
 
-Owns: the deadline's arithmetic, the pace of renewals, which of them the trace is told of.
-Must not know: sessions, or what ends when a lease runs out (the sandboxer holds the deadline).
-
-The deadline counts from the *send* of the renewal that was confirmed (DESIGN.md §6): the leader counts
-from its receipt, which is later, so it never gives up a node that still believes in its lease.
+The deadline counts from when the confirmed heartbeat was *sent*. The leader counts from its receipt, which is later, so
+the leader never declares a node lost while that node still considers its lease valid. The sandboxer enforces the
+deadline.
 """
 
 from __future__ import annotations
@@ -16,23 +14,23 @@ from raft.protocols import Clock
 MS_NS: Final = 1_000_000
 RENEWALS_PER_LEASE: Final = 6
 PATIENCE_PARTS: Final = 3
-"""An agent tries another replica after this part of its lease: two of its renewals must have gone unanswered."""
+"""The agent switches replica after 1/N of the lease without a confirmation, which is two missed heartbeats."""
 CONFIRM_TIMEOUT_S: Final = 3.0
-"""Patience with a replica that does not say how long a lease is."""
+"""Used when the replica does not announce a lease duration."""
 
 
 def now_ns(clock: Clock) -> int:
-    """The clock that leases count on: it goes on while the machine sleeps, as the leader's does."""
+    """Read the lease clock. Like the leader's clock, it keeps running while the machine is suspended."""
     return clock.now_ns()
 
 
 def deadline_ns(sent_ns: int, lease_ns: int) -> int:
-    """Until when `stop` workloads may run, after the renewal that was sent at `sent_ns` was confirmed."""
+    """Return the lease deadline granted by a confirmed heartbeat that was sent at `sent_ns`."""
     return sent_ns + lease_ns
 
 
 def pace(lease_ms: int, heartbeat_s: float, confirm_timeout_s: float) -> tuple[float, float]:
-    """(seconds between renewals, patience without a confirmation) for a lease of `lease_ms`, 0 = not known."""
+    """Return (heartbeat interval, confirmation timeout) in seconds. `lease_ms` is 0 if unknown."""
     if not lease_ms:
         return heartbeat_s, confirm_timeout_s or CONFIRM_TIMEOUT_S
     lease_s = lease_ms / 1000
@@ -40,7 +38,7 @@ def pace(lease_ms: int, heartbeat_s: float, confirm_timeout_s: float) -> tuple[f
 
 
 class LeaseLog:
-    """Which confirmations the trace gets: each grant, and one renewal in `sample` (0 = none)."""
+    """Choose which lease confirmations to trace: every grant, and one renewal in `sample` (0 for none)."""
 
     def __init__(self, sample: int) -> None:
         self.sample = sample
@@ -49,7 +47,7 @@ class LeaseLog:
         self._renewed = 0
 
     def confirmed(self, at_ns: int, deadline_ns: int, registration: int) -> str:
-        """``grant`` when there was no lease, ``renew`` for one of the sample, else ""."""
+        """Return "grant" for a new lease, "renew" for a sampled renewal, and "" otherwise."""
         fresh = at_ns >= self._deadline_ns or registration != self._registration
         self._deadline_ns, self._registration = max(self._deadline_ns, deadline_ns), registration
         if fresh:

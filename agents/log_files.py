@@ -1,12 +1,3 @@
-"""Workload output where the sandboxer's workloads write it.
-
-Owns: reading the files of one agent directory.  Must not know: who asks, or how output gets there.
-
-The layout is ``<agent dir>/allocations/<attempt>/{stdout,stderr}``; offsets never go back, the oldest
-part of a long stream is punched out and reads as a hole.  What was punched out meanwhile is skipped
-up to the next whole line; a file that was replaced or cut short is read from its beginning.
-"""
-
 from __future__ import annotations
 
 import errno
@@ -21,20 +12,19 @@ from scheduler.session import LogLine
 
 STREAMS = ("stdout", "stderr")
 CHUNK_BYTES = 256 << 10
-"""Read of one stream at a time, so that an answer stays well below a frame."""
+"""Maximum bytes read per stream and request, to keep a response well below the frame limit."""
 
 
 class LogFiles:
-    """The output files below one agent directory."""
+    """Read the stdout and stderr files under an agent's data directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory / OUTPUT_DIRECTORY
 
     def read(self, allocation: str, cursor: Cursor | None, lines_max: int, live: tuple[int, ...]) -> Chunk | None:
-        """Read files once (blocking); None = no output of this allocation here.
+        """Read one chunk (blocking). Return None if the allocation has no output on this node.
 
-        Without a cursor it begins with the newest attempt; an exhausted older attempt is followed
-        by the next one.
+        Without a cursor, start at the newest attempt. At the end of an older attempt, continue with the next one.
         """
         attempts = self._attempts(allocation)
         if not attempts:
@@ -49,7 +39,7 @@ class LogFiles:
             cursor = Cursor(later[0])
 
     def _attempts(self, allocation: str) -> list[int]:
-        """Epochs with a directory, ascending."""
+        """Return the epochs that have an output directory, in ascending order."""
         prefix = directory_name(allocation, 0).removesuffix("0")
         names = [entry.name for entry in _entries(self._directory) if entry.name.startswith(prefix)]
         return sorted(int(name.removeprefix(prefix)) for name in names if name.removeprefix(prefix).isdigit())
@@ -70,7 +60,7 @@ class LogFiles:
         return Chunk(tuple(lines), Cursor(cursor.epoch, (places[0], places[1])), exhausted)
 
     def _has_more(self, directory: Path, stream: str, place: Place) -> bool:
-        """Whether the other stream needs its share of the lines."""
+        """Return whether `stream` has unread data."""
         _, _, at_end = _read_stream(directory, stream, place, 0, final=True)
         return not at_end
 
@@ -78,7 +68,7 @@ class LogFiles:
 def _read_stream(
     directory: Path, stream: str, place: Place, lines_max: int, *, final: bool
 ) -> tuple[list[LogLine], Place, bool]:
-    """Lines from `place` on, the new place, and whether everything written is read."""
+    """Return (lines from `position` on, new position, whether the end was reached)."""
     try:
         handle = os.open(directory / stream, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
@@ -103,7 +93,7 @@ def _read_stream(
 
 
 def _next_data(handle: int, offset: int, size: int) -> int:
-    """`offset`, or where data goes on behind a punched hole."""
+    """Return `offset`, or the end of the punched hole that it points into."""
     try:
         return os.lseek(handle, offset, os.SEEK_DATA)
     except OSError as error:
@@ -111,7 +101,7 @@ def _next_data(handle: int, offset: int, size: int) -> int:
 
 
 def _beginning_cut(data: bytes) -> int:
-    """Bytes of the line whose beginning was punched out; 0 when it is too long to be one."""
+    """Return the length of the partial line that follows a hole, or 0 if no newline is near."""
     return data.find(b"\n", 0, LINE_BYTES_MAX) + 1
 
 

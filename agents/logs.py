@@ -1,10 +1,10 @@
-"""Workload output as lines: read and followed by cursor.
+"""Serve workload logs: read and follow stdout and stderr by cursor.
 
-Owns: cursors, the splitting of bytes into lines, waiting for more.
-Must not know: who asks, sessions, or where output lies (`agents.log_files`).
+Output is in ``<data dir>/allocations/<attempt>/{stdout,stderr}``. A cursor holds the attempt's epoch, and an inode and
+offset per stream. Order is preserved within a stream, but only roughly between the two.
 
-A cursor names the attempt and, per stream, inode and offset.  The two streams are separate files:
-order within each is kept, between them only as far as they were written while being read.
+The sandboxer bounds a file by punching a hole over its oldest part, so offsets stay valid. Reading resumes at the first
+whole line after a hole. A replaced or truncated file is read from the start.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
 
 
 class Place(Struct, frozen=True):
-    """Where reading of one stream goes on; inode 0 = at its beginning."""
+    """Read position in one stream. Inode 0 means the beginning."""
 
     inode: int = 0
     offset: int = 0
 
 
 class Cursor(Struct, frozen=True):
-    """Where reading of an allocation goes on."""
+    """Read position in an allocation's output."""
 
     epoch: int
     places: tuple[Place, Place] = (Place(), Place())
 
 
 class Chunk(Struct, frozen=True):
-    """What one read found; `exhausted` = all that was written is read."""
+    """Result of one read. `exhausted` means that everything written so far has been read."""
 
     lines: tuple[LogLine, ...]
     cursor: Cursor
@@ -48,13 +48,13 @@ class Chunk(Struct, frozen=True):
 
 
 def cursor_text(cursor: Cursor) -> str:
-    """The cursor as the API shows it."""
+    """Encode a cursor for the API."""
     out, err = cursor.places
     return f"{cursor.epoch}.{out.inode}.{out.offset}.{err.inode}.{err.offset}"
 
 
 def cursor_from(text: str) -> Cursor | None:
-    """Inverse of `cursor_text`; None when it is none."""
+    """Decode a cursor, or return None if it is malformed."""
     if not _CURSOR.fullmatch(text):
         return None
     epoch, *rest = (int(part) for part in text.split("."))
@@ -62,10 +62,10 @@ def cursor_from(text: str) -> Cursor | None:
 
 
 def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str], int]:
-    """Complete lines of `data` and how many bytes they take.
+    """Return the complete lines in `data` and the number of bytes they consume.
 
-    A line longer than `LINE_BYTES_MAX` comes in pieces of that size, cut between characters.  The
-    end without a newline counts only if `final`: nothing will be appended to it.
+    Lines longer than `LINE_BYTES_MAX` are split at character boundaries. Trailing bytes without a newline count as a
+    line only if `final`, meaning that nothing more will be appended.
     """
     lines: list[str] = []
     at = 0
@@ -86,7 +86,7 @@ def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str],
 
 
 def _whole_characters(data: bytes, at: int, length: int) -> int:
-    """The largest size up to `length` that does not cut a UTF-8 character (as far as it is one)."""
+    """Return the largest size up to `length` that does not split a UTF-8 character."""
     for back in range(4):
         if data[at + length - back] & 0xC0 != 0x80:
             return length - back
@@ -94,14 +94,14 @@ def _whole_characters(data: bytes, at: int, length: int) -> int:
 
 
 ReadOutput = Callable[[str, Cursor | None, int, tuple[int, ...]], Chunk | None]
-"""(allocation, cursor, most lines, live epochs) → what is there; None = no output of this allocation here.  Blocks."""
+"""Blocking function (allocation, cursor, max lines, live epochs) -> chunk, or None if there is no output."""
 
 
 class Logs:
-    """Answers log requests from what `read` finds.
+    """Answer log requests, with long polling.
 
-    `live_epochs(allocation)` names attempts that are starting or running; it is asked *before*
-    files are read, so that "ended" is never said while output could still come.
+    `live_epochs(allocation)` returns the attempts that are starting or running. It is called *before* the files are
+    read, so a reply never says "ended" while more output could still arrive.
     """
 
     def __init__(self, read: ReadOutput, live_epochs: Callable[[str], tuple[int, ...]]) -> None:
@@ -109,9 +109,9 @@ class Logs:
         self._live_epochs = live_epochs
 
     async def answer(self, request: LogsRequest) -> LogsReply:
-        """Lines after the request's cursor, held back up to `wait_ms` while there are none.
+        """Return the lines after the request's cursor, waiting up to `wait_ms` for the first one.
 
-        Errors in the reply: ``bad-allocation``, ``bad-cursor``, ``no-logs`` (nothing of it here).
+        The reply's error can be ``bad-allocation``, ``bad-cursor`` or ``no-logs`` (no output on this node).
         """
         if not _ALLOCATION.fullmatch(request.allocation):
             return LogsReply(request.id, (), request.cursor, True, "bad-allocation")

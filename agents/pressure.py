@@ -25,17 +25,19 @@ log = structlog.get_logger(__name__)
 FULL: Final = Taint(DISK_PRESSURE, "", TaintEffect.NO_SCHEDULE)
 FREE_BYTES_MIN: Final = 128 << 20
 FREE_SHARE_MIN: Final = 20
-"""On a small disk one part in this many is enough."""
+"""On a small disk, 1/N of its size is enough free space."""
 STAYS_S: Final = 60.0
-"""So long after the last shortage the taint goes: what fails for lack of room frees it, and would come back at once."""
+"""How long the taint outlasts a shortage. Workloads that fail on a full disk free space, and would otherwise be placed
+here again immediately.
+"""
 HEADROOM_PERCENT: Final = 15
 """Share of the disk's bytes and inodes that garbage collection keeps free, on top of storage requests."""
 COLLECT_TIMEOUT_S: Final = 30.0
-"""Longest that one collection may delay a start. The next one continues its work."""
+"""Longest time that one collection may delay a start. The next one continues its work."""
 
 
 def is_full(directory: Path) -> bool:
-    """Whether the disk of a directory has hardly any room, or no file name, left for ordinary users; or is gone."""
+    """Return whether the disk of `directory` is nearly out of space, out of inodes, or inaccessible."""
     try:
         disk = os.statvfs(directory)
     except OSError:
@@ -45,10 +47,10 @@ def is_full(directory: Path) -> bool:
 
 
 class DiskPressure:
-    """What the node says of its disk.
+    """Track whether the node should carry the disk-pressure taint.
 
     Args:
-        is_full: asked each time.
+        is_full: Checks the disk. Called on every `taints` call.
     """
 
     def __init__(self, is_full: Callable[[], bool]) -> None:
@@ -56,7 +58,7 @@ class DiskPressure:
         self._until_s = 0.0
 
     def taints(self, now_s: float) -> tuple[Taint, ...]:
-        """Those that it brings about, at a moment of a monotonic clock."""
+        """Return the disk-pressure taint, if it applies at monotonic time `now_s`."""
         if self._is_full():
             self._until_s = now_s + STAYS_S
         return (FULL,) if now_s < self._until_s else ()

@@ -1,19 +1,14 @@
-"""What the node shall do, from what the cluster wants and what the sandboxer saw.
+"""Compare the cluster's desired set with the node's workloads, and decide what to start, stop and report.
 
-Owns: the comparison of the desired set with the workloads of this node, as a pure state machine:
-methods take what happened and return actions, in order.
-Must not know: sockets, processes, files, time.
+This is a pure state machine: methods take an input and return an ordered tuple of actions. Its rules:
 
-The rules (DESIGN.md §8), each of which a test tries to break:
-
-1. *Lower is ignored.*  A `Desired` below the highest (generation, index) seen changes nothing.
-2. *Absence never stops anything.*  Only a `StopOrder` of exactly (allocation, epoch) does.
-3. *An epoch runs once.*  What was started, stopped or has ended here under an epoch is never
-   started again under it, however often or late an assignment repeats it.
-4. *One attempt of an allocation at a time.*  A newer epoch waits until the older one has ended.
-5. *What runs here but is in no set is reported*, and left alone until the cluster has answered.
-6. *What the cluster is unsure of is told again*, as often as it asks: it had given this node up.  A newer generation
-   is told everything: it may lack whatever an earlier one had committed.
+1. A `Desired` older than the highest (generation, index) seen is ignored.
+2. Absence from the set never stops a workload. Only a `StopOrder` for that exact (allocation, epoch) does.
+3. An epoch runs at most once, however often or late its assignment is repeated.
+4. An allocation runs one attempt at a time. A newer epoch waits for the older one to exit.
+5. A running attempt that is in no set is reported as unknown, and left alone until the cluster responds.
+6. Attempts that the cluster lists as `unsure`, after it lost this node, are reported again. A newer generation (a
+   restored cluster) gets every report again, because it may have lost committed ones.
 """
 
 from __future__ import annotations
@@ -27,21 +22,21 @@ from scheduler.model import Exit, ExitReason
 from scheduler.session import Assignment, Desired, StopOrder
 
 Key = tuple[str, int]
-"""(allocation, epoch): one attempt; the epoch is its fencing token."""
+"""(allocation, epoch). Identifies one attempt; the epoch is its fencing token."""
 
 STARTING = "starting"
 RUNNING = "running"
 EXITED = "exited"
 
 ENDED_KEPT = 256
-"""Ended attempts whose record and output the sandboxer keeps after the commit, for `logs`."""
+"""Number of exited attempts whose logs are retained after their exit is committed."""
 
 NOT_FOUND = "the sandboxer no longer finds it"
 NEVER_STARTED = "never started"
 
 
 class StartWorkload(Struct, frozen=True):
-    """Hand the assignment to the sandboxer, with the generation and registration of the set it is from."""
+    """Start an assignment. `generation` and `registration` come from the desired set that contained it."""
 
     assignment: Assignment
     generation: int = 0
@@ -49,21 +44,21 @@ class StartWorkload(Struct, frozen=True):
 
 
 class StopWorkload(Struct, frozen=True):
-    """Have the sandboxer end this attempt, or fence it if it never began."""
+    """Stop an attempt, or fence its epoch if it never started."""
 
     allocation: str
     epoch: int
 
 
 class ForgetWorkload(Struct, frozen=True):
-    """The exit was committed a while ago: the sandboxer may drop its record and output."""
+    """Delete the sandboxer's record and output of an attempt whose exit is committed."""
 
     allocation: str
     epoch: int
 
 
 class Report(Struct, frozen=True):
-    """Tell the cluster."""
+    """Send a status report to the cluster."""
 
     status: AllocationStatus
 
@@ -72,26 +67,27 @@ Action = StartWorkload | StopWorkload | ForgetWorkload | Report
 
 
 def stops_of(wanted: Desired, live: tuple[Key, ...]) -> dict[Key, StopOrder]:
-    """What a set orders to stop: its stop records and nothing else; what is `live` here never matters (rule 2)."""
+    """Return the set's explicit stop orders. `live` is deliberately ignored (rule 2)."""
     return {(order.allocation, order.epoch): order for order in wanted.stops}
 
 
 def _better_known(status: AllocationStatus, before: AllocationStatus | None) -> AllocationStatus:
-    """How an attempt ended, as it was seen by a sandboxer that did not live to write it down."""
+    """Keep an exit status that an earlier sandboxer reported but did not get to journal."""
     seen = before.exit if before is not None and before.state == EXITED else None
     unknown = status.exit is not None and not status.exit.status_known
     return structs.replace(status, exit=seen) if unknown and seen is not None and seen.status_known else status
 
 
 class Reconciler:
-    """The node's side of level-triggered placement.
+    """Level-triggered reconciliation of one node's allocations.
 
-    Records are `AllocationStatus` whose state is starting, running or exited; only the last two are
-    reported, once each.
+    A record's state is starting, running or exited. Running and exited are each reported once.
 
-    Invariants: `_seen` never goes down; a key in `_fenced` or `_settled` is never started;
-    `_records` holds the highest sequence seen of each attempt; `_sequence` is at least every
-    sequence the sandboxer ever gave, so that what is concluded here is never ignored as old.
+    Invariants:
+    - `_seen` never decreases.
+    - A key in `_fenced` or `_exit_committed` is never started.
+    - `_records` holds the record with the highest sequence for each attempt.
+    - `_sequence` is at least every sequence the sandboxer issued, so reports made up here never look stale.
     """
 
     def __init__(self) -> None:
@@ -114,12 +110,12 @@ class Reconciler:
         return max(self._seen[1], 0)
 
     def live(self) -> tuple[Key, ...]:
-        """Attempts that live here or have been ordered to start, sorted."""
+        """Return the attempts that are starting or running, sorted."""
         records = [key for key, record in self._records.items() if record.state != EXITED]
         return tuple(sorted([*records, *self._starting]))
 
     def live_epochs(self, allocation: str) -> tuple[int, ...]:
-        """Epochs of the attempts of `allocation` that live or are assigned and still to start."""
+        """Return the epochs of `allocation` that are live, or assigned and not yet started."""
         waiting = [key for key in self._assignments if key not in self._records and key not in self._settled]
         return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
 
@@ -132,16 +128,16 @@ class Reconciler:
         return requests
 
     def can_take(self, wanted: Desired) -> bool:
-        """Whether it is a whole set, or changes the one that is known here."""
+        """Return whether `desired` is a full set, or a delta against the current set."""
         return not wanted.since or (wanted.generation, wanted.since) == self._seen
 
     def desired(self, wanted: Desired) -> tuple[Action, ...]:
-        """Take a set, a change, or a part of one, from the cluster; returns what to do, nothing if it is old (rule 1).
+        """Apply a full set, a delta, or one page of either. Return no actions if it is stale (rule 1).
 
-        What a part does not name may be in the next: until the last has come nothing is told to be unknown, and no
-        attempt that ended is forgotten.
+        Until the last page arrives, no attempt is reported as unknown and no exited attempt is pruned, because a later
+        page may list it.
         """
-        assert self.can_take(wanted), "a change is of the set before it"
+        assert self.can_take(wanted), "a delta must apply to the current set"
         stamp = (wanted.generation, wanted.index)
         if stamp < self._seen:
             return ()
@@ -159,7 +155,7 @@ class Reconciler:
         return (*anew, *told, *self.plan())
 
     def _all_told_anew(self) -> tuple[Action, ...]:
-        """Report all that is known here, also what ended and was committed."""
+        """Report every known attempt again, including exits that were already committed."""
         self._records = {**self._kept, **self._records}
         self._settled = {key: at for key, at in self._settled.items() if key not in self._kept}
         self._kept = {}
@@ -167,24 +163,26 @@ class Reconciler:
         return tuple(Report(record) for record in records if record.state != STARTING)
 
     def _whole(self, change: Desired) -> Desired:
-        """The set that a change leads to."""
+        """Return the full set that results from applying `delta`."""
         replaced = dict.fromkeys([*change.gone, *((order.allocation, order.epoch) for order in change.stops)])
         kept = [item for key, item in self._assignments.items() if key not in replaced]
         stops = [order for key, order in self._stops.items() if key not in replaced]
         return structs.replace(change, assignments=(*kept, *change.assignments), stops=(*stops, *change.stops))
 
     def _tells(self, key: Key) -> bool:
-        """Whether there is anything to say of an attempt; what is starting will be told of by itself."""
+        """Return whether the attempt is running or exited. A starting attempt is reported once it gets further."""
         record = self._records.get(key)
         return record is not None and record.state != STARTING
 
     def adopted(self, records: Iterable[AllocationStatus], sequence: int) -> tuple[Action, ...]:
-        """Take the sandboxer's whole list, at the start of each connection to it.
+        """Replace all records with the sandboxer's list, after connecting to it.
 
-        An attempt that lived and is not listed any more is reported lost: the sandboxer reads the
-        cgroup tree and its journal, so what it cannot find does not run.  Orders in flight to the
-        earlier connection are given again; the sandboxer takes each once.  `sequence` is the last
-        one that the sandboxer gave to anything.
+        A live attempt that is missing from the list is reported as lost. Requests that were in flight on the previous
+        connection are issued again, which is safe because they are idempotent.
+
+        Args:
+            records: Every attempt that the sandboxer knows.
+            sequence: The last sequence number that the sandboxer issued.
         """
         self._sequence = max(self._sequence, sequence)
         before, self._records = self._records, {}
@@ -200,19 +198,19 @@ class Reconciler:
         return (*actions, *self.plan())
 
     def observed(self, status: AllocationStatus) -> tuple[Action, ...]:
-        """Take one event of the sandboxer; repeated or older ones change nothing."""
+        """Apply one sandboxer event. Duplicate and stale events are ignored."""
         actions = self._observe(status)
         if not actions or status.state != EXITED:
             return actions
         return (*actions, *self.plan())
 
     def never_started(self, allocation: str, epoch: int) -> tuple[Action, ...]:
-        """The sandboxer was told to stop this attempt and never knew it: it is fenced there now."""
+        """Report an attempt as stopped after the sandboxer fenced it without ever having started it."""
         key = (allocation, epoch)
         return self.observed(self._ended(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
 
     def refused(self, allocation: str, epoch: int, why: str, *, retry: bool) -> tuple[Action, ...]:
-        """The sandboxer did not start it; with `retry` the next `plan` orders it again, else it has failed."""
+        """Handle a rejected start. With `retry`, the next `plan` starts it again; otherwise its exit is reported."""
         key = (allocation, epoch)
         self._starting.pop(key, None)
         if retry:
@@ -221,7 +219,7 @@ class Reconciler:
         return self.observed(self._ended(key, reason, why, self._records.get(key)))
 
     def committed(self, reports: Iterable[AllocationStatus], index: int) -> tuple[Action, ...]:
-        """The cluster holds these reports since `index`; ended attempts may be forgotten."""
+        """Record that `reports` were committed at `index`, and forget the oldest exited attempts."""
         actions: list[Action] = []
         for status in reports:
             key = (status.allocation, status.epoch)
@@ -237,7 +235,7 @@ class Reconciler:
         return tuple(actions)
 
     def unknown(self) -> tuple[Key, ...]:
-        """Attempts that run here but are in no set (rule 5), at most those the set could know."""
+        """Return running attempts that are in no set (rule 5), except those newer than the current set."""
         if self._partial:
             return ()
         strangers = [key for key in self._records if key not in self._assignments and key not in self._stops]
@@ -260,9 +258,9 @@ class Reconciler:
         return () if told or status.state == STARTING else (Report(status),)
 
     def plan(self) -> tuple[Action, ...]:
-        """Orders that follow from the sets and have not been given.
+        """Return the stops and starts that the desired set requires and that have not been issued yet.
 
-        Stops come first: what is to stop is fenced, ended or settled when starts are looked at.
+        Stops come first, so an attempt with a stop order is fenced before starts are considered.
         """
         stops = [StopWorkload(*key) for key in self._stops if self._must_stop(key)]
         for stop in stops:
@@ -286,7 +284,7 @@ class Reconciler:
         return self._newest.get(key[0], 0) < key[1]
 
     def _prune(self, index: int) -> None:
-        """Drop the memory of settled attempts that a set at or after their commit no longer names."""
+        """Forget committed exits once a set at or after their commit index no longer lists them."""
         for key in [key for key, at in self._settled.items() if at <= index]:
             if key not in self._assignments and key not in self._stops:
                 del self._settled[key]
@@ -295,7 +293,7 @@ class Reconciler:
                 self._fenced.pop(key, None)
 
     def _ended(self, key: Key, reason: ExitReason, why: str, before: AllocationStatus | None) -> AllocationStatus:
-        """The exit report of an attempt whose end only this agent can tell; its status is not known."""
+        """Build an exit report, with unknown exit status, for an exit that the sandboxer will not report."""
         pid, cgroup = (before.pid, before.cgroup) if before is not None else (0, "")
         return AllocationStatus(
             key[0], key[1], self._sequence + 1, EXITED, pid, cgroup, Exit(None, None, reason, False, why)

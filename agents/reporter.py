@@ -1,11 +1,8 @@
-"""Reports on their way into the log: numbered, in order, repeated until committed.
+"""What the agent reports to the cluster: allocation status and resource usage. Does no I/O.
 
-Owns: the queue of reports and the one status in flight.  Pure: time comes in as an argument.
-Must not know: sockets, the sandboxer, or why something is reported.
-
-Sequences come from the sandboxer, which outlives the agent: a restarted agent reports with the
-same ones again, and the replicated state ignores what it already has.  Status *numbers* belong to
-this agent process alone; a status keeps number and contents until it is committed.
+Status reports are sent in order and resent until committed. Their sequence numbers come from the sandboxer, so a
+restarted agent repeats the same ones and the cluster ignores the duplicates. Status message *numbers* are local to one
+agent process.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ from scheduler.commands import AllocationStatus
 from scheduler.session import Status
 
 REPORTS_MAX = 512
-"""Reports in one status; with the longest details it stays far below a command's 1 MiB."""
+"""Maximum reports per status message. This keeps it far below the 1 MiB limit of a Raft command."""
 UNKNOWN_MAX = 1024
 DETAIL_CHARS_MAX = 512
 RESEND_S = 5.0
@@ -26,10 +23,10 @@ Key = tuple[str, int]
 
 
 class Reporter:
-    """At most one status is in flight: the next is made when it is committed.
+    """Queue status reports and send them in batches, with at most one status message in flight.
 
-    Invariant: a report leaves the queue only by `committed`, so losing a session loses none, or by
-    `sandboxer_changed`, after which everything is told anew.
+    A message keeps its number and contents until it is committed. Reports are removed only by `committed` and
+    `sandboxer_changed`, so losing a session loses none.
     """
 
     def __init__(self) -> None:
@@ -41,49 +38,48 @@ class Reporter:
 
     @property
     def outstanding(self) -> int:
-        """Reports not known to be committed."""
+        """Number of reports not yet known to be committed."""
         return len(self._waiting) + (len(self._flying.reports) if self._flying else 0)
 
     def add(self, status: AllocationStatus) -> None:
-        """Queue one report behind all earlier ones."""
+        """Append a report to the queue."""
         self._waiting.append(status)
 
     def session_began(self) -> None:
-        """Another replica listens now: what is in flight goes out again, unknown ones are told anew."""
+        """Prepare for a new session: resend the in-flight message and report unknown attempts again."""
         self._sent_at = None
         self._told = {}
 
     def sandboxer_changed(self) -> None:
-        """Forget what another sandboxer said: its sequences mean nothing under the present one's incarnation.
+        """Drop all reports from the previous sandboxer. The reconciler reports everything again after adoption.
 
-        A report of it that was taken under the new registration would hide every later one with a lower sequence.
-        Whoever adopts the new sandboxer's list tells all of it, and what the old one ended, once more.
+        A new sandboxer restarts its sequence numbers. An old report accepted under the new registration would make the
+        cluster ignore later reports with lower numbers.
         """
         self._waiting.clear()
         self._flying = None
         self._sent_at = None
 
     def next(self, now_s: float, *, known_index: int, unknown: Sequence[Key]) -> Status | None:
-        """The status to send now, or None.
+        """Return the status message to send now, or None.
 
-        `unknown` pairs are told once per known index: the answer (a stop or an assignment) comes
-        with a later set.
+        Each `unknown` attempt is reported once per `known_index`. A later desired set then assigns or stops it.
         """
         if self._flying is None:
             self._make(known_index, unknown)
-        if self.due_in(now_s) != 0:  # the very figure that callers wait by: a rounded one could have them ask for ever
+        if self.due_in(now_s) != 0:  # same value that callers sleep on; rounding could make them spin
             return None
         self._sent_at = now_s
         return self._flying
 
     def due_in(self, now_s: float) -> float | None:
-        """Seconds until the status in flight is to be sent again; None = nothing in flight."""
+        """Return the seconds until the in-flight message must be resent, or None if there is none."""
         if self._flying is None:
             return None
         return 0.0 if self._sent_at is None else max(0.0, self._sent_at + RESEND_S - now_s)
 
     def committed(self, number: int) -> tuple[AllocationStatus, ...]:
-        """The replica says status `number` is committed; returns its reports, () for another number."""
+        """Complete status message `number` and return its reports. Return () if it is not the one in flight."""
         if self._flying is None or self._flying.number != number:
             return ()
         reports = self._flying.reports

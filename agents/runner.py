@@ -1,10 +1,7 @@
-"""Carrying out what `agents.reconcile` decides, through one connection to the sandboxer.
+"""Execute the reconciler's actions against the sandboxer, and feed the sandboxer's events back to it.
 
-Owns: the order of requests to the sandboxer, how many are under way, translating its records.
-Must not know: replicas or sessions; reports go to the `Reporter`.
-
-Requests go out in the order of the actions.  A stop may overtake a start that still waits for its
-turn: the sandboxer fences the epoch then and refuses the late start.
+Requests are sent in action order, but a stop may overtake a queued start. The sandboxer then fences the epoch and
+rejects the late start.
 """
 
 from __future__ import annotations
@@ -40,14 +37,16 @@ log = structlog.get_logger(__name__)
 STARTS_AT_ONCE = 64
 RETRY_S = 0.5
 COLLECT_INTERVAL_S = 1.0
-JOURNAL_PATIENCE_S = 10.0
-"""A node that cannot write down what it starts may recover so long; then the work is given back."""
+JOURNAL_RETRY_TIMEOUT_S = 10.0
+"""How long starts are retried while the sandboxer's journal is unwritable. After that they fail, so that the scheduler
+can place them elsewhere.
+"""
 DETAIL_CHARS_MAX = 512
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
 
 
 def status_of(record: WorkloadRecord) -> AllocationStatus:
-    """A sandboxer's record as the cluster is told."""
+    """Convert a sandboxer record to a status report."""
     how = record.exit
     if how is not None and len(how.detail) > DETAIL_CHARS_MAX:
         how = Exit(how.code, how.signal, how.reason, how.status_known, how.detail[:DETAIL_CHARS_MAX])
@@ -57,9 +56,9 @@ def status_of(record: WorkloadRecord) -> AllocationStatus:
 
 
 class Runner:
-    """One connection's worth of work: made with a connected client, run until the sandboxer goes.
+    """Drive one sandboxer connection until it ends.
 
-    `emit` is the tracer's; `changed` is called when reports may be waiting.
+    `emit` records a trace event. `on_report` is called after reports are queued.
     """
 
     def __init__(
@@ -86,14 +85,14 @@ class Runner:
         self._retry: asyncio.TimerHandle | None = None
         self._waits_for_lease = False
         self._unwritten_s: float | None = None
-        """Since when nothing starts because the journal cannot be written, in the loop's seconds."""
+        """Loop time at which starts began to fail on an unwritable journal."""
         self._lease = 0, 0
-        """(deadline, registration) of the last renewal that was confirmed."""
+        """(deadline_ns, registration) of the last confirmed heartbeat."""
         self._renewed = asyncio.Event()
         self.starts_allowed = True
 
     async def adopt(self) -> None:
-        """Take over what runs here; raises SandboxerGone."""
+        """Adopt the sandboxer's existing workloads. Raises SandboxerGone."""
         records = await self._client.list()
         for record in records:
             if record.state in ("running", "stopping"):
@@ -107,7 +106,7 @@ class Runner:
         self._pending = self._reconciler.adopted(statuses, self._client.hello.sequence)
 
     async def run(self, usage_s: float) -> None:
-        """Serve until cancelled; raises (a group with) SandboxerGone when the sandboxer goes."""
+        """Run until cancelled. Raises an exception group with SandboxerGone if the connection ends."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
@@ -123,9 +122,7 @@ class Runner:
                 self._retry.cancel()
 
     def take(self, actions: Iterable[Action]) -> None:
-        """Carry out actions, in order; does not wait.  Between connections they are dropped:
-        the next adoption plans them again.
-        """  # fmt: skip
+        """Start executing `actions` in order, without waiting. While disconnected, only reports are kept."""
         reported = False
         for action in actions:
             if isinstance(action, Report):
@@ -146,7 +143,7 @@ class Runner:
                 await self._forget(action.allocation, action.epoch)
 
     def renew(self, deadline_ns: int, registration: int) -> None:
-        """Hand a confirmed lease to the sandboxer; does not wait.  What waited for one is ordered again."""
+        """Pass a renewed lease to the sandboxer without waiting, then retry the starts that needed it."""
         self._lease = deadline_ns, registration
         self._renewed.set()
 
@@ -157,7 +154,7 @@ class Runner:
             try:
                 await self._client.renew(*self._lease)
             except SandboxerRefused as error:
-                log.error("lease refused by the sandboxer", code=error.reason, why=error.message)
+                log.error("sandboxer rejected the lease", code=error.reason, why=error.message)
             if self._retry is not None and self._waits_for_lease:
                 self._retry.cancel()
                 self._plan_again()
@@ -183,7 +180,7 @@ class Runner:
         retry = error.retry_may_help and not await self._is_given_back(assignment, error)
         self._waits_for_lease = self._waits_for_lease or error.reason == terms.NO_LEASE
         log.warning(
-            "start refused", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
+            "start rejected", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
             why=error.message, retry=retry,
         )  # fmt: skip
         why = f"{error.reason}: {error.message}"[:DETAIL_CHARS_MAX]
@@ -192,12 +189,12 @@ class Runner:
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._plan_again)
 
     async def _is_given_back(self, assignment: Assignment, error: SandboxerRefused) -> bool:
-        """Whether the journal has been broken for too long; then the sandboxer is told not to start it any more."""
+        """Fence the attempt and return True if the journal has been unwritable for too long."""
         if error.reason != terms.JOURNAL_FAILED:
             return False
         now_s = asyncio.get_running_loop().time()
         self._unwritten_s = now_s if self._unwritten_s is None else self._unwritten_s
-        if now_s - self._unwritten_s < JOURNAL_PATIENCE_S:
+        if now_s - self._unwritten_s < JOURNAL_RETRY_TIMEOUT_S:
             return False
         await self._client.stop(assignment.allocation, assignment.epoch)
         return True
@@ -209,9 +206,10 @@ class Runner:
 
     async def _stop(self, allocation: str, epoch: int) -> None:
         try:
-            record = await self._client.stop(allocation, epoch)  # the order may be all that this agent was ever told
+            # no grace period: the sandboxer remembers the workload's own
+            record = await self._client.stop(allocation, epoch)
         except SandboxerRefused as error:
-            log.warning("stop refused", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
+            log.warning("stop rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
             return
         if record is None or record.epoch != epoch:
             self.take(self._reconciler.never_started(allocation, epoch))
@@ -222,7 +220,7 @@ class Runner:
         try:
             await self._client.forget(allocation, epoch)
         except SandboxerRefused as error:
-            log.warning("forget refused", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
+            log.warning("forget rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
 
     async def _follow(self) -> None:
         async for event in self._client.events():

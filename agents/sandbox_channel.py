@@ -1,8 +1,3 @@
-"""Messages to and from the sandboxer, over its socket.
-
-Owns: the socket on the event loop, what waits to be sent.  Must not know: what is said.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -17,10 +12,10 @@ READS_PER_WAKE = 64
 
 
 class Channel(Protocol):
-    """Messages of `agents.sandboxer.protocol`, in order, both ways; a simulated one stands in."""
+    """An ordered, two-way message channel to the sandboxer. The simulator has its own implementation."""
 
     def open(self, take: Callable[[dict[str, Any]], None], ended: Callable[[str], None]) -> None:
-        """Begin: `take` gets each message, `ended` once why there will be no more, unless it was closed here."""
+        """Start receiving. `on_closed` is called once with a reason, unless this side closed the channel."""
         ...
 
     def send(self, message: dict[str, Any]) -> None:
@@ -28,7 +23,7 @@ class Channel(Protocol):
         ...
 
     def close(self) -> None:
-        """Leave; repeating it changes nothing."""
+        """Close the channel. Idempotent."""
         ...
 
 

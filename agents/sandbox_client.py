@@ -1,11 +1,7 @@
-"""What the agent asks of the sandboxer.
+"""The agent's client for the sandboxer, including launching one if none is running.
 
-Owns: connecting (and starting an absent sandboxer), requests and their answers, the stream of
-workload events.  Must not know: replicas, sessions, or what the agent concludes from an event.
-
-Connect, then `list`, then read `events`: a record carries the sequence of its last change, so an
-event with a lower one tells nothing new.  When the sandboxer goes, every waiting call and the
-event stream end with `SandboxerGone`; connect again.
+Connect, call `list`, then read `events`. A record carries the sequence number of its last change, so older events can
+be ignored. If the connection ends, pending calls and the event stream raise `SandboxerGone`.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ __all__ = [
 
 REQUEST_TIMEOUT_S = 30.0
 EVENTS_MAX = 65_536
-"""Events held for a reader that does not read; beyond it the connection is given up."""
+"""Maximum unread events. Beyond this, the connection is closed."""
 
 
 class SandboxerGone(SkerryError):
@@ -52,7 +48,7 @@ class SandboxerGone(SkerryError):
 
 
 class SandboxerRefused(SkerryError):
-    """The sandboxer refused a request; `reason` is one of the codes of `agents.sandboxer.terms`."""
+    """The sandboxer rejected a request. `reason` is an error code from `agents.sandboxer.events`."""
 
     code = "sandboxer-refused"
 
@@ -63,7 +59,7 @@ class SandboxerRefused(SkerryError):
 
 
 class SandboxerHello(Struct, frozen=True):
-    """Who answers on the socket."""
+    """The sandboxer's response to ``hello``: its identity and isolation level."""
 
     protocol: int
     incarnation: str
@@ -72,13 +68,13 @@ class SandboxerHello(Struct, frozen=True):
     node: str
     cluster: str
     isolation: str
-    """``cgroup-hybrid + pid,mount,uts,ipc,user namespaces + seccomp + network bridge`` … or ``degraded``."""
+    """For example ``cgroup-v2 + pid,mount,uts,ipc,user namespaces + seccomp + network bridge``, or ``degraded``."""
     isolation_why: str
     sequence: int
 
 
 class WorkloadRecord(Struct, frozen=True):
-    """One attempt as the sandboxer knows it.  `state`: starting | running | stopping | exited."""
+    """The sandboxer's record of one attempt. `state` is starting, running, stopping or exited."""
 
     allocation: str
     epoch: int
@@ -86,7 +82,7 @@ class WorkloadRecord(Struct, frozen=True):
     job: str
     state: str
     pid: int
-    """Process id on the node; 0 before the start."""
+    """PID on the host, or 0 before the start."""
     cgroup: str
     output: str
     """Directory of the files ``stdout`` and ``stderr``."""
@@ -98,7 +94,7 @@ class WorkloadRecord(Struct, frozen=True):
 
 
 class WorkloadEvent(Struct, frozen=True):
-    """Something happened to an attempt.  `kind`: started | stopping | oom | exited | adopted."""
+    """A change to an attempt. `kind` is started, stopping, oom, exited or adopted."""
 
     kind: str
     sequence: int
@@ -106,7 +102,7 @@ class WorkloadEvent(Struct, frozen=True):
 
 
 class Usage(Struct, frozen=True):
-    """What the running workloads use: allocation → (cpu_ns since start, memory_bytes, pids), and their sum."""
+    """Resource usage: (cumulative cpu_ns, memory_bytes, pids) per allocation, and the node's (cpu_ns, memory_bytes)."""
 
     workloads: dict[str, tuple[int, int, int]]
     node: tuple[int, int]
@@ -125,7 +121,7 @@ class TraceClocks(Protocol):
 
 
 def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
-    """The `protocol.SPEC_FIELDS` of an assignment; its environment carries the fencing token."""
+    """Build the ``spec`` of a start request, adding the fencing token to the environment."""
     workload = assignment.workload
     token = f"{generation}:{assignment.epoch}"
     hosts = [port for _, port in workload.ports]
@@ -142,7 +138,7 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
         "cpu_booked_millicores": assignment.booked.cpu_millicores,
         "memory_booked_bytes": assignment.booked.memory_bytes,
         "grace_ms": workload.grace_s * 1000,
-        "run_ms_max": workload.run_s_max * 1000,
+        "active_deadline_ms": workload.active_deadline_s * 1000,
         "on_disconnect": workload.on_disconnect,
         "network": workload.network,
         "ports": [list(pair) for pair in zip(hosts, workload.container_ports or hosts, strict=True)],
@@ -150,13 +146,13 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
 
 
 def _devices(gpus: tuple[int, ...]) -> dict[str, str]:
-    """The variables by which drivers and libraries know which GPUs are meant."""
+    """Return the environment variables that restrict a workload to its assigned GPUs."""
     listed = ",".join(map(str, gpus))
     return {"NVIDIA_VISIBLE_DEVICES": listed, "CUDA_VISIBLE_DEVICES": listed} if gpus else {}
 
 
 class SandboxClient:
-    """One connection to the sandboxer of a directory.  Make it with `connect`."""
+    """A connection to the sandboxer. Create it with `connect`."""
 
     def __init__(self, channel: Channel, clocks: TraceClocks | None) -> None:
         self._channel = channel
@@ -178,11 +174,11 @@ class SandboxClient:
         options: SandboxerOptions | None = None,
         clocks: TraceClocks | None = None,
     ) -> Self:
-        """Connect to the sandboxer of `directory`; start one (with `options`) where none answers.
+        """Connect to the sandboxer of `directory`. With `start_if_absent`, launch one from `options` if needed.
 
         Raises:
-            SandboxerUnavailable: none answers within `CONNECT_TIMEOUT_S`; the message quotes its log.
-            SandboxerRefused: it speaks another protocol version.
+            SandboxerUnavailable: No sandboxer is listening, and none could be started.
+            SandboxerRefused: The sandboxer uses another protocol version.
         """
 
         async def opened() -> Channel:
@@ -194,11 +190,11 @@ class SandboxClient:
     async def over(
         cls, opened: Callable[[], Awaitable[Channel]], *, clocks: TraceClocks | None = None, again: bool = True
     ) -> Self:
-        """Connect over the channel that `opened` gives; with `again`, over another one where it ends before the hello.
+        """Connect over a channel from `open_channel`. With `retry`, reopen it if it closes before the hello.
 
         Raises:
-            SandboxerGone: it ended before the hello, also when tried again for `CONNECT_TIMEOUT_S`.
-            SandboxerRefused: it speaks another protocol version.
+            SandboxerGone: The channel closed before the hello. Retries stop after `CONNECT_TIMEOUT_S`.
+            SandboxerRefused: The sandboxer uses another protocol version.
         """
         deadline = asyncio.get_running_loop().time() + CONNECT_TIMEOUT_S
         while True:
@@ -206,7 +202,7 @@ class SandboxClient:
             try:
                 answer = await client._request("hello", protocol=protocol.PROTOCOL_VERSION)
                 client.hello = msgspec.convert(answer, SandboxerHello)
-            except SandboxerGone:  # it was just ending: the next one may be started
+            except SandboxerGone:  # it was shutting down; a retry can launch a new one
                 await client.close()
                 if not again or asyncio.get_running_loop().time() > deadline:
                     raise
@@ -218,35 +214,31 @@ class SandboxClient:
 
     @property
     def incarnation(self) -> str:
-        """Random id of the sandboxer process; kept while agents come and go."""
+        """Random ID of the sandboxer process. It does not change when the agent restarts."""
         return self.hello.incarnation
 
     async def start(self, assignment: Assignment, *, generation: int = 0, registration: int = 0) -> WorkloadRecord:
-        """Start an attempt; idempotent per (allocation, epoch).
+        """Start an attempt. Idempotent per (allocation, epoch).
 
-        `generation` of the cluster and the epoch are the fencing token that the workload gets in
-        its environment; `registration` names the lease under which a `stop` workload starts.
-
-        Returns once the program runs, or with an exited record of reason ``start-failed``.
+        The workload's fencing token is `generation` plus the epoch. `registration` identifies the lease that an
+        ``on_disconnect: stop`` workload needs. Returns after exec, or with a ``start-failed`` exit record.
 
         Raises:
-            SandboxerRefused: reason stale-epoch (fenced), epoch-busy (an older attempt still runs; retry),
-                no-lease (retry once it is renewed),
-                journal-failed (retry), spec-changed, shutting-down, bad-request.
+            SandboxerRefused: Retryable for epoch-busy, no-lease, journal-failed and shutting-down. Final for
+                stale-epoch, spec-changed and bad-request.
         """
         answer = await self._request("start", spec=spec_of(assignment, generation), registration=registration)
         return msgspec.convert(answer["record"], WorkloadRecord)
 
     async def renew(self, deadline_ns: int, registration: int) -> None:
-        """The node's lease lasts until `deadline_ns` on CLOCK_BOOTTIME; neither ever goes back."""
+        """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
         await self._request("renew", deadline_ns=deadline_ns, registration=registration)
 
     async def stop(self, allocation: str, epoch: int, grace_s: float | None = None) -> WorkloadRecord | None:
-        """Fence `allocation` up to `epoch` and stop what runs of it: SIGTERM, after the grace SIGKILL.
+        """Fence `allocation` up to `epoch` and stop its attempts: SIGTERM, then SIGKILL after the grace period.
 
-        `grace_s` None = the workload's own, which the sandboxer remembers.
-
-        Returns at once with the record, None if nothing of it is known; the exit follows as an event.
+        `grace_s` defaults to the workload's own. Returns immediately with the newest record, or None if there is none.
+        The exit arrives later as an event.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
         answer = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
@@ -254,30 +246,32 @@ class SandboxClient:
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
     async def list(self) -> list[WorkloadRecord]:
-        """Every attempt that runs, or exited and is not yet forgotten."""
+        """Return every attempt that has not been forgotten."""
         return msgspec.convert((await self._request("list"))["records"], list[WorkloadRecord])
 
     async def usage(self) -> Usage:
-        """What the running workloads use now."""
+        """Return the current resource usage of the running workloads."""
         answer = await self._request("usage")
         return msgspec.convert({"workloads": answer["workloads"], "node": answer["node"]}, Usage)
 
     async def forget(self, allocation: str, epoch: int) -> None:
-        """Drop an exited attempt's record and output; its epoch stays fenced.  Unknown is fine.
+        """Delete an exited attempt's record and output, if any. Its epoch stays fenced.
 
         Raises:
-            SandboxerRefused: reason not-exited.
+            SandboxerRefused: The attempt has not exited.
         """
         await self._request("forget", allocation=allocation, epoch=epoch)
 
     async def shutdown(self, stop_workloads: bool) -> None:
-        """End the sandboxer: with `stop_workloads` all workloads stop (grace, then kill) and every cgroup,
-        namespace and socket is removed first; without, `keep` workloads run on and `stop` ones die with it.
-        """  # fmt: skip
+        """Shut the sandboxer down.
+
+        With `stop_workloads`, it first stops all workloads and removes its cgroups, network and socket. Otherwise only
+        ``on_disconnect: stop`` workloads die with it.
+        """
         await self._request("shutdown", timeout_s=None, stop_workloads=stop_workloads)
 
     async def events(self) -> AsyncIterator[WorkloadEvent]:
-        """Events in order, from the connection on; ends with `SandboxerGone`."""
+        """Yield events in order, starting from when the connection opened. Ends by raising `SandboxerGone`."""
         while True:
             event = await self._events.get()
             if event is None:
@@ -286,7 +280,7 @@ class SandboxClient:
             yield event
 
     async def close(self) -> None:
-        """Leave; the sandboxer and its workloads go on."""
+        """Disconnect. The sandboxer and its workloads keep running."""
         self._end("closed by this agent")
 
     async def _request(self, op: str, *, timeout_s: float | None = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:

@@ -1,8 +1,3 @@
-"""Reaching the sandboxer of a directory, and starting one.
-
-Owns: its command line, its environment, the socket.  Must not know: what is said on it.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -21,41 +16,41 @@ CONNECT_TIMEOUT_S = 15.0
 
 
 class SandboxerUnavailable(SkerryError):
-    """No sandboxer answers in this directory, and none could be started."""
+    """No sandboxer is listening in the data directory, and none could be started."""
 
     code = "sandboxer-unavailable"
     retryable = True
 
 
 class SandboxerOptions(Struct, frozen=True, kw_only=True):
-    """What a sandboxer is started with."""
+    """Command-line options for a new sandboxer."""
 
     node: str
     cluster: str
     cgroup_root: str | None = None
-    """Parent of the node's tree inside each hierarchy, such as ``/my.slice``; None = the hierarchy's root."""
+    """Parent of the node's cgroups in each hierarchy, such as ``/my.slice``. None means the root."""
     cgroups: str = "auto"
     """auto | v1 | hybrid | v2 | none."""
     bridge_subnet: str = ""
-    """Of workloads with a bridge network, such as ``10.200.4.0/22``; empty = one that is free."""
+    """Subnet for bridge networking, such as ``10.200.4.0/22``. Empty picks a free one."""
     users: str = ""
-    """That workloads are outside their user namespaces: ``FIRST:COUNT``, or ``off``; empty = ones that are unused."""
+    """Host UIDs for workloads: ``FIRST:COUNT`` or ``off``. Empty uses the default range."""
     trace_dir: str | None = None
     output_bytes_max: int = 8 << 20
-    """Bytes on disk an output stream may take before its oldest part is punched out."""
+    """Disk space per output stream, above which the oldest output is dropped."""
     revision: str = ""
 
 
 async def open_socket(directory: Path, options: SandboxerOptions | None) -> socket.socket:
-    """A connected socket; starts a sandboxer when none answers and `options` are given."""
+    """Connect to the sandboxer. If none is listening and `options` is given, launch one first."""
     try:
         return dial(directory)
     except OSError as error:
         reason = str(error)
     if options is None:
-        raise SandboxerUnavailable(f"no sandboxer answers in {directory}: {reason}", hint="start an agent there")
+        raise SandboxerUnavailable(f"no sandboxer is listening in {directory}: {reason}", hint="start an agent there")
     failed = await asyncio.to_thread(launch, directory, options)
-    try:  # also after a failure: another one may have been started at the same moment
+    try:  # even if the launch failed: a concurrent launch may have won
         return dial(directory)
     except OSError as error:
         raise SandboxerUnavailable(
@@ -65,7 +60,7 @@ async def open_socket(directory: Path, options: SandboxerOptions | None) -> sock
 
 
 def dial(directory: Path) -> socket.socket:
-    """Connect to the socket of `directory`; OSError if nobody listens."""
+    """Connect to the sandboxer socket in `directory`. Raises OSError if nothing is listening."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
     try:
         fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -81,13 +76,12 @@ def dial(directory: Path) -> socket.socket:
 
 
 def launch(directory: Path, options: SandboxerOptions) -> str:
-    """Start a sandboxer in `directory`, in a session of its own, with next to no environment.
+    """Launch a detached sandboxer with a minimal environment, and block until it listens.
 
-    Blocks until it listens.  It is nobody's child, and imports the standard library alone
-    (``-S`` leaves site-packages out).
+    ``-S`` keeps site-packages off its path, so it can import only the standard library.
 
     Returns:
-        "", or why it did not start.
+        An error message, or "" on success.
     """
     directory.mkdir(parents=True, exist_ok=True)
     root = Path(__file__).resolve().parent.parent

@@ -1,11 +1,7 @@
-"""One session: a WebSocket to one replica, from the hello to its end.
+"""The agent's WebSocket session with a replica, and reconnection across replicas.
 
-Owns: frames on the wire, heartbeats and their confirmation, log requests.
-Must not know: which replica comes next (`agents.dialer`), what a desired set means
-(`agents.reconcile`), or how a report became one (`agents.reporter`).
-
-Everything a replica sends is checked; what no correct replica sends ends the session with
-`BadFrame`, never the agent.  Each renewal's deadline counts from its own *send* (DESIGN.md §6).
+`Session` handles one connection: hello, heartbeats, status messages and log requests. `Dialer` keeps one session open,
+with backoff and redirects. A protocol violation by a replica ends the session with `BadFrame`, never the agent.
 """
 
 from __future__ import annotations
@@ -46,14 +42,14 @@ from scheduler.session import (
 log = structlog.get_logger(__name__)
 
 LOGS_ANSWERED_MAX = 32
-"""Log requests held at once; more are answered ``overloaded``."""
+"""Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 SEND_TIMEOUT_S = 5.0
 DIAL_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 5.0
-"""The replica commits a new registration before it accepts."""
+"""Includes the time the replica needs to commit a new registration."""
 GOODBYE_TIMEOUT_S = 0.5
 CLOSE_S = 10.0
-"""How long an orderly close waits where nothing cuts it short."""
+"""Timeout of the WebSocket closing handshake."""
 
 
 class SessionTracer(Protocol):
@@ -75,45 +71,45 @@ class SessionTracer(Protocol):
 
 
 class Host(Protocol):
-    """What the session needs from the agent behind it."""
+    """The agent, as seen by its session: supplies outgoing messages and handles incoming ones."""
 
     news: asyncio.Event
-    """Set when `next_status` may have something."""
+    """Set when `next_status` may have a message to send."""
 
     def now_ns(self) -> int:
-        """Nanoseconds on CLOCK_BOOTTIME, which leases count on."""
+        """Return the lease clock (CLOCK_BOOTTIME) in nanoseconds."""
         ...
 
     def hello(self) -> AgentHello:
-        """Who this node is now."""
+        """Build the node's current registration message."""
         ...
 
     def accepted(self, answer: SessionAccepted) -> None:
-        """The session stands; raises SkerryError to end it."""
+        """Handle the replica's acceptance. Raise SkerryError to end the session."""
         ...
 
     def next_heartbeat(self) -> Heartbeat:
-        """The next renewal, numbered."""
+        """Build the next numbered heartbeat."""
         ...
 
     def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
-        """A renewal of this session that was sent at `sent_ns` (CLOCK_BOOTTIME) was confirmed."""
+        """Handle the confirmation of a heartbeat that was sent at `sent_ns` (CLOCK_BOOTTIME)."""
         ...
 
     def desired(self, wanted: Desired) -> None:
-        """A set arrived."""
+        """Handle a desired set: the allocations that this node should run or stop."""
         ...
 
     def next_status(self, now_s: float) -> Status | None:
-        """The status to send now, if any."""
+        """Return the status message to send now, if any."""
         ...
 
     def status_due_in(self, now_s: float) -> float | None:
-        """Seconds until `next_status` has to be asked again; None = when `news` is set."""
+        """Return the seconds until `next_status` must be called again, or None to wait for `wakeup`."""
         ...
 
     def status_committed(self, number: int, index: int) -> None:
-        """A status is in the log."""
+        """Handle the commit of status message `number` at log index `index`."""
         ...
 
     async def logs(self, request: LogsRequest) -> LogsReply:
@@ -122,7 +118,7 @@ class Host(Protocol):
 
 
 class Session:
-    """A session that `dial` has established; `run` serves it until it ends."""
+    """One connection to a replica. Create it with `dial`, then call `run`."""
 
     def __init__(self, channel: Channel, peer: str, host: Host, tracer: SessionTracer) -> None:
         self._channel = channel
@@ -132,24 +128,24 @@ class Session:
         self._sent_ns: dict[int, int] = {}
         self._confirmed_ns = 0
         self.lease_ms = 0
-        """How long a renewal will last, as the replica says; 0 = it does not."""
+        """Lease duration announced by the replica, or 0 if it announced none."""
         self._beats = 0
         self._logs_open = 0
         self._replica = ""
         self._taints: tuple[Taint, ...] = ()
-        """Of the node, as the replica was told."""
+        """The taints sent in this session's hello."""
 
     @property
     def replica(self) -> str:
-        """Id of the replica that accepted this session; "" before."""
+        """ID of the replica that accepted this session, or "" before the handshake."""
         return self._replica
 
     async def greet(self) -> None:
-        """Say hello and wait for the answer.
+        """Send the hello and wait for the response.
 
         Raises:
-            SessionRejected: the replica refuses; ``details["refusal"]`` is its code.
-            BadFrame, SessionLost: it does not speak the protocol, or went away.
+            SessionRejected: The replica rejected the session.
+            SessionLost: The replica disconnected or violated the protocol.
         """
         hello = self._host.hello()
         self._taints = hello.taints
@@ -166,15 +162,15 @@ class Session:
         log.info("session opened", replica=answer.replica, address=self._peer, leader=answer.leader)
 
     async def run(self, *, heartbeat_s: float, confirm_timeout_s: float) -> None:
-        """Serve until the session ends; always raises, `SessionLost` when the link or replica failed.
+        """Run the session until it ends. Always raises: `SessionLost` if the connection or replica failed.
 
         Args:
-            heartbeat_s: between renewals, at most; a sixth of the lease if that is shorter.
-            confirm_timeout_s: patience without a confirmation; 0 = a third of the lease.
+            heartbeat_s: Heartbeat interval. Capped at a sixth of the lease.
+            confirm_timeout_s: How long to go without a confirmed heartbeat. 0 means a third of the lease.
         """
         heartbeat_s, confirm_timeout_s = lease.pace(self.lease_ms, heartbeat_s, confirm_timeout_s)
         self._confirmed_ns = self._host.now_ns()
-        why = "this agent ends it"
+        why = "closed by this agent"
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._read(tasks))
@@ -188,7 +184,7 @@ class Session:
             self._tracer.emit("conn", peer=self._replica, what="closed", why=why)
 
     async def goodbye(self, why: str) -> None:
-        """End in order, as far as the link still works; never raises."""
+        """Send a goodbye if the connection still works, then close it. Never raises."""
         with contextlib.suppress(SessionLost, TimeoutError):
             async with asyncio.timeout(GOODBYE_TIMEOUT_S):
                 await self._send(Goodbye(why))
@@ -208,7 +204,7 @@ class Session:
                     await self._answer_logs(message, tasks)
                 case Goodbye():
                     owner = message.why.removeprefix(OWNER_IS) if message.why.startswith(OWNER_IS) else ""
-                    raise SessionLost(f"{self._replica} says goodbye: {message.why}", owner=owner)
+                    raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 
@@ -224,7 +220,7 @@ class Session:
             await asyncio.sleep(heartbeat_s)
 
     async def _report(self) -> None:
-        """Send statuses as they come up, each again until it is committed."""
+        """Send status messages, resending each until it is committed."""
         loop = asyncio.get_running_loop()
         while True:
             self._host.news.clear()
@@ -240,7 +236,7 @@ class Session:
                 continue
 
     def _check_taints(self) -> None:
-        """End the session when the node has other taints by now: only a hello tells them, at the same replica."""
+        """Reconnect to the same replica if the node's taints changed, because only a hello carries taints."""
         if self._host.hello().taints != self._taints:
             raise SessionLost("the taints of this node have changed", owner=self._replica)
 
@@ -276,7 +272,7 @@ class Session:
             async with asyncio.timeout(timeout_s):
                 await self._channel.send_bytes(data)
         except TimeoutError:
-            raise SessionLost(f"{self._peer} takes nothing for {timeout_s:g} s") from None
+            raise SessionLost(f"sending to {self._peer} timed out after {timeout_s:g} s") from None
         except ConnectionError as error:
             raise SessionLost(f"sending to {self._peer} failed: {error}") from None
 
@@ -284,13 +280,13 @@ class Session:
         try:
             data = await self._channel.receive()
         except ChannelClosed as error:
-            raise SessionLost(f"{self._peer} closed the link ({error.code})") from None
+            raise SessionLost(f"{self._peer} closed the connection ({error.code})") from None
         except ProtocolViolation as error:
-            raise BadFrame(f"{self._peer} broke the protocol: {error.message}") from None
+            raise BadFrame(f"{self._peer} violated the protocol: {error.message}") from None
         try:
             frame = decode_frame(data)
         except UNREADABLE as error:
-            raise BadFrame(f"{self._peer} sent a frame that cannot be read: {error}") from None
+            raise BadFrame(f"{self._peer} sent an undecodable frame: {error}") from None
         self._tracer.observe(frame.lc, frame.hlc)
         if frame.m:
             kind = type(frame.body).__name__
@@ -298,7 +294,7 @@ class Session:
         return frame.body
 
     def _traced(self, message: SessionMessage) -> bool:
-        """All but heartbeats are traced; of those, one in `heartbeat_sample`."""
+        """Return whether to trace `message`. Heartbeats are sampled; everything else is traced."""
         if not isinstance(message, Heartbeat):
             return True
         self._beats += 1
@@ -307,11 +303,12 @@ class Session:
 
 
 async def dial(client: Client, address: str, token: str, host: Host, tracer: SessionTracer) -> Session:
-    """A greeted session with the replica at `address` (``host:port``).
+    """Open a session with the replica at `address` (``host:port``) and complete the handshake.
 
     Raises:
-        SessionRejected: it refused; SessionLost: it cannot be reached, or does not speak the protocol.
-        SkerryError: what `Host.accepted` raised.
+        SessionRejected: The replica rejected the session.
+        SessionLost: The replica is unreachable or violated the protocol.
+        SkerryError: Raised by `SessionHandler.on_accepted`.
     """
     channel = await _upgrade(client, address, token)
     session = Session(channel, address, host, tracer)
@@ -345,15 +342,15 @@ async def _upgrade(client: Client, address: str, token: str) -> Channel:
 def _refused_upgrade(address: str, status: int) -> SessionRejected | SessionLost:
     if status in (401, 403):
         return SessionRejected(
-            f"{address} does not accept this agent's link token",
+            f"{address} does not accept this agent's peer token",
             hint="give the agent the cluster's token in security.link_token",
             refusal="bad-token",
         )
-    return SessionLost(f"{address} answered HTTP {status} where a session was asked for")
+    return SessionLost(f"{address} answered the session request with HTTP {status}")
 
 
 async def _drop(channel: Channel) -> None:
-    """Close without waiting long for the other side."""
+    """Close the channel, waiting only briefly for the peer."""
     with contextlib.suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(GOODBYE_TIMEOUT_S):
             await channel.close()

@@ -1,8 +1,4 @@
-"""The agent's settings as it uses them: checked, in its own units.
-
-Owns: taking them from the configuration and refusing what cannot work.
-Must not know: where a value came from, or what is done with it.
-"""
+"""Validate the agent's configuration and convert it to `AgentSettings`."""
 
 from __future__ import annotations
 
@@ -14,19 +10,20 @@ from msgspec import Struct
 
 from cluster.config import Loaded
 from cluster.errors import ConfigError
+from cluster.quantities import UnitError
 from scheduler.model import DEFAULT_POOL, NO_GPUS, UNITS_MAX, Extended, Gpus, Taint
 from scheduler.taints import check_labels, parse_taint
-from scheduler.units import GPUS_MAX, UnitError
+from scheduler.units import GPUS_MAX
 
 
 class AgentSettings(Struct, frozen=True, kw_only=True):
-    """Everything one agent process needs to know from outside."""
+    """Validated settings of one agent process."""
 
     node: str
     directory: Path
     cluster: str
     replicas: tuple[str, ...]
-    """Link addresses, ``host:port``; any of them may hold the session."""
+    """Peer addresses of the replicas, as ``host:port``. The agent may connect to any of them."""
     token: str
     address: str = "127.0.0.1"
     pool: str = DEFAULT_POOL
@@ -35,7 +32,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     pids: int = 0
     storage_bytes: int = 0
     extended: dict[str, int] = {}
-    """Whole numbers of named resources."""
+    """Counts of extended resources, such as ``example.com/fpga``."""
     gpus: Gpus = NO_GPUS
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
@@ -46,18 +43,18 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     stop_workloads_on_exit: bool = False
     heartbeat_s: float = 1.0
     confirm_timeout_s: float = 0.0
-    """0 = a third of the lease."""
+    """0 means a third of the lease."""
     usage_s: float = 1.0
     trace_directory: Path | None = None
     trace_roll_bytes: int = 64 << 20
     heartbeat_sample: int = 50
     routes: Mapping[str, str] = {}
-    """Link addresses at which to dial others instead."""
+    """Address overrides: replica address -> address to dial instead, such as a chaos proxy."""
 
 
 def settings_from(loaded: Loaded) -> AgentSettings:
-    """Settings of this process; raises `cluster.errors.ConfigError` for what is missing."""
-    loaded.require("agent.id", "agent.dir", "agent.replicas", "security.link_token")
+    """Build the agent's settings. Raises ConfigError for a missing or invalid value."""
+    loaded.require("agent.id", "agent.data_dir", "agent.replicas", "security.link_token")
     config = loaded.config
     agent, trace = config.agent, config.trace
     try:
@@ -69,7 +66,7 @@ def settings_from(loaded: Loaded) -> AgentSettings:
         raise ConfigError(f"{key}: {error}", hint=error.hint, key=key, origin=loaded.origin(key)) from None
     return AgentSettings(
         node=agent.id,
-        directory=Path(agent.dir).absolute(),
+        directory=Path(agent.data_dir).absolute(),
         cluster=config.cluster.name,
         replicas=agent.replicas,
         token=config.security.link_token,
@@ -90,7 +87,7 @@ def settings_from(loaded: Loaded) -> AgentSettings:
         stop_workloads_on_exit=agent.stop_workloads_on_exit,
         heartbeat_s=agent.heartbeat_ms / 1000,
         confirm_timeout_s=agent.confirm_timeout_ms / 1000,
-        usage_s=agent.usage_ms / 1000,
+        usage_s=agent.usage_interval_ms / 1000,
         trace_directory=Path(trace.dir) if trace.dir else None,
         trace_roll_bytes=trace.roll_bytes,
         heartbeat_sample=trace.heartbeat_sample,

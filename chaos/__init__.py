@@ -1,1 +1,1 @@
-"""Breaking it on purpose: faults, proxies, scenarios, traces and their checkers."""
+"""Fault injection and verification: a deterministic simulator, a fuzzer, chaos scenarios and trace checkers."""

@@ -1,13 +1,10 @@
-"""A disk in memory that forgets everything unsynced when the power goes.
+"""In-memory disks that lose unsynced data on power loss, with injectable faults.
 
-Owns: the double of `raft.protocols.Disk` for crash tests: what is visible, what is durable,
-what a crash leaves, and the faults a disk shows (EIO, ENOSPC, bit rot, a sync that lies).
-Must not know: what the files mean, threads' schedules, or time.  Chance is injected.
+`FaultyDisk` models one directory under the strictest reading of POSIX. Writes are visible at once and durable after
+the file's `sync`. Names are durable after `sync_directory`. As on Linux, data that failed to sync stays visible but is
+never written, so a later successful sync proves nothing. Injectable faults: EIO, ENOSPC, bit rot and a no-op sync.
 
-The model is the strictest reading of POSIX: written bytes are visible at once and durable
-after their file's `sync`; a name is durable after `sync_directory`, whatever was synced
-in the file.  After a failed sync the unsynced bytes stay visible and are never written
-again, as on Linux, so a second sync that succeeds proves nothing.
+`Disks` holds all the directories of one simulated machine.
 """
 
 from __future__ import annotations
@@ -17,24 +14,22 @@ import os
 from collections.abc import Callable
 from random import Random
 
-from chaos.platter import Content, Fault, Operation, Platter, PowerLost, added, place, removed, renamed
+from chaos.platter import Content, DiskState, Fault, Operation, PowerLost, added, place, removed, renamed
 from raft.disk import free_name
 from raft.errors import StoreLocked
 
-__all__ = ["ForgettingDisk", "ForgettingFile", "PowerLost"]
-
 
 class ForgettingDisk:
-    """One process's handle of a disk; satisfies `raft.protocols.Disk`.
+    """One process's handle to an in-memory directory. Implements Raft's `Disk` protocol.
 
-    After `crash` or `kill` this handle and its files raise `PowerLost`; `reopen` gives the next
-    process its own handle of the same disk.
+    After `crash` or `kill`, this handle and its files raise `PowerLost`. Use `reopen` to get a handle for the next
+    process.
 
     Args:
-        dice: the only source of chance.
-        capacity_bytes: writes past this total of file sizes fail with ENOSPC; None = no limit.
-        torn: a crash keeps a random, reordered, torn part of unsynced writes instead of nothing.
-        lying: `sync` and `sync_directory` answer without making anything durable.
+        rng: The only source of randomness.
+        capacity_bytes: Writes beyond this total size fail with ENOSPC. None means unlimited.
+        torn: On a crash, keep a random, reordered and torn subset of the unsynced writes instead of none.
+        lying: Make `sync` and `sync_directory` succeed without persisting anything.
     """
 
     def __init__(
@@ -44,191 +39,191 @@ class ForgettingDisk:
         capacity_bytes: int | None = None,
         torn: bool = False,
         lying: bool = False,
-        _platter: Platter | None = None,
+        _state: DiskState | None = None,
     ) -> None:
         self.capacity_bytes = capacity_bytes
         self.torn = torn
         self.lying = lying
-        self._platter = _platter or Platter(dice, f"forgetting:{dice.randrange(1 << 62):x}")
-        self._generation = self._platter.generation
+        self._state = _state or DiskState(dice, f"forgetting:{dice.randrange(1 << 62):x}")
+        self._generation = self._state.generation
         self._holds_lock = False
 
-    # -- the protocol ---------------------------------------------------------------------
+    # -- the Disk protocol ----------------------------------------------------------------------
 
     def open(self, name: str, *, create: bool = False) -> ForgettingFile:
         """Open for reading and writing; FileNotFoundError unless it exists or `create`."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._operate("open")
             if not name or "/" in name or name in {".", ".."}:
-                raise OSError(errno.EINVAL, "a name without separators is needed", name)
-            content = self._platter.names.get(name)
+                raise OSError(errno.EINVAL, "the file name must not contain path separators", name)
+            content = self._state.names.get(name)
             if content is None:
                 if not create:
                     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
                 content = Content()
-                self._platter.change_names(added(name, content))
+                self._state.change_names(added(name, content))
             return ForgettingFile(self, content)
 
     def names(self) -> list[str]:
         """All file names, sorted."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._alive()
-            return sorted(name for name in self._platter.names if "/" not in name)
+            return sorted(name for name in self._state.names if "/" not in name)
 
     def rename(self, old: str, new: str) -> None:
         """Atomically replace `new` by `old`; durable after `sync_directory`."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._operate("rename")
-            content = self._platter.names.get(old)
+            content = self._state.names.get(old)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), old)
-            self._platter.change_names(renamed(old, new, content))
+            self._state.change_names(renamed(old, new, content))
 
     def set_aside(self, name: str, folder: str) -> None:
         """Move a file into the sub-directory `folder`; durable after `sync_directory`."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._operate("rename")
-            content = self._platter.names.get(name)
+            content = self._state.names.get(name)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            taken = [each.removeprefix(f"{folder}/") for each in self._platter.names if each.startswith(f"{folder}/")]
-            self._platter.change_names(renamed(name, f"{folder}/{free_name(name, taken)}", content))
+            taken = [each.removeprefix(f"{folder}/") for each in self._state.names if each.startswith(f"{folder}/")]
+            self._state.change_names(renamed(name, f"{folder}/{free_name(name, taken)}", content))
 
     def remove(self, name: str) -> None:
         """Remove a file; durable after `sync_directory`."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._operate("remove")
-            if name not in self._platter.names:
+            if name not in self._state.names:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            self._platter.change_names(removed(name))
+            self._state.change_names(removed(name))
 
     def sync_directory(self) -> None:
         """Make creations, renames and removals durable."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._operate("sync_directory")
             if not self.lying:
-                self._platter.durable_names = dict(self._platter.names)
-                self._platter.directory_pending.clear()
+                self._state.durable_names = dict(self._state.names)
+                self._state.directory_pending.clear()
 
     def inode(self) -> str:
-        """An identity of the directory that a copy of it does not share."""
-        return self._platter.inode
+        """Return an identifier of this directory. A copy has a different one."""
+        return self._state.inode
 
     def lock(self) -> None:
         """Take the directory exclusively until `close`; raises StoreLocked."""
-        with self._platter.mutex:
+        with self._state.mutex:
             self._alive()
-            if self._platter.locked:
+            if self._state.locked:
                 raise StoreLocked("the directory is in use", hint="stop the other process first")
-            self._platter.locked = self._holds_lock = True
+            self._state.locked = self._holds_lock = True
 
     def close(self) -> None:
-        """Release the lock; harmless on a dead handle."""
-        with self._platter.mutex:
-            if self._generation == self._platter.generation:
-                self._platter.locked = self._holds_lock = False
+        """Release the lock. Does nothing on a dead handle."""
+        with self._state.mutex:
+            if self._generation == self._state.generation:
+                self._state.locked = self._holds_lock = False
 
-    # -- what goes wrong ------------------------------------------------------------------
+    # -- fault injection ------------------------------------------------------------------------
 
     @property
     def operations(self) -> int:
-        """Operations so far over the life of the disk; crash points count in these."""
-        return self._platter.operations
+        """Total number of operations on this disk. Crash points are counted in these."""
+        return self._state.operations
 
     @property
     def counts(self) -> dict[str, int]:
         """Operations so far, by kind."""
-        return dict(self._platter.counts)
+        return dict(self._state.counts)
 
     def crash(self) -> None:
-        """The power goes now: unsynced bytes and names are forgotten (see `torn`)."""
-        with self._platter.mutex:
-            self._platter.lose_power(torn=self.torn)
+        """Lose power now, dropping unsynced data and directory changes (see `torn`)."""
+        with self._state.mutex:
+            self._state.lose_power(torn=self.torn)
 
     def kill(self) -> None:
-        """The process is killed, the machine runs on: nothing visible is lost."""
-        with self._platter.mutex:
-            self._platter.end_generation()
+        """Simulate a process kill: invalidate all handles but keep unsynced data."""
+        with self._state.mutex:
+            self._state.end_generation()
 
     def abandon(self) -> None:
-        """This handle's process is dead, others of the same disk go on."""
-        with self._platter.mutex:
-            if self._holds_lock and self._generation == self._platter.generation:
-                self._platter.locked = False
+        """Invalidate this handle only, because its process died."""
+        with self._state.mutex:
+            if self._holds_lock and self._generation == self._state.generation:
+                self._state.locked = False
             self._holds_lock = False
             self._generation = -1
 
     def crash_at(self, operations_from_now: int) -> None:
         """Lose power in the middle of the n-th operation from now (1 = the next one)."""
-        assert operations_from_now >= 1, "a crash point lies ahead"
-        self._platter.crash_at = self._platter.operations + operations_from_now
+        assert operations_from_now >= 1, "the crash point must be in the future"
+        self._state.crash_at = self._state.operations + operations_from_now
 
     def on_crash(self, then: Callable[[], None]) -> None:
         """Call `then` when the next crash point is reached, before the operation fails."""
-        self._platter.on_crash = then
+        self._state.on_crash = then
 
     def stored(self) -> list[str]:
-        """All file names, sorted, also of a dead handle."""
-        return sorted(self._platter.names)
+        """Return all file names, sorted. Works on a dead handle."""
+        return sorted(self._state.names)
 
     def size_of(self, name: str) -> int:
-        """Bytes that are durable of a file, also of a dead handle."""
-        return len(self._platter.names[name].durable)
+        """Return the durable size of a file in bytes. Works on a dead handle."""
+        return len(self._state.names[name].durable)
 
     def durable(self, name: str) -> bytes:
-        """The durable bytes of a file, also of a dead handle."""
-        return bytes(self._platter.names[name].durable)
+        """Return the durable contents of a file. Works on a dead handle."""
+        return bytes(self._state.names[name].durable)
 
     def fail(self, operation: Operation, number: int = errno.EIO, *, after: int = 0, count: int = 1) -> None:
-        """Let `count` operations of this kind fail with errno `number`, `after` more have passed."""
-        self._platter.faults.append(Fault(operation, number, after, count))
+        """Fail `count` operations of this kind with errno `number`, after letting `after` of them succeed."""
+        self._state.faults.append(Fault(operation, number, after, count))
 
     def rot(self, name: str, offset: int, mask: int = 0x01) -> None:
         """Flip the bits of `mask` in one stored byte, silently."""
-        content = self._platter.names[name]
+        content = self._state.names[name]
         content.visible[offset] ^= mask
         if offset < len(content.durable):
             content.durable[offset] ^= mask
 
     def reopen(self) -> ForgettingDisk:
-        """The next process's handle; the current one must be crashed, killed or closed."""
-        platter = self._platter
+        """Return a handle for the next process. The current one must be crashed, killed or closed."""
+        state = self._state
         return ForgettingDisk(
-            platter.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying, _platter=platter
+            state.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying, _state=state
         )
 
     def copy(self) -> ForgettingDisk:
-        """A copied directory: the same visible bytes under another inode, all durable."""
-        twin = ForgettingDisk(self._platter.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying)
-        for name, content in self._platter.names.items():
+        """Return a copy of the directory with a new inode and all data durable."""
+        twin = ForgettingDisk(self._state.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying)
+        for name, content in self._state.names.items():
             copied = Content()
             copied.visible, copied.durable = bytearray(content.visible), bytearray(content.visible)
-            twin._platter.names[name] = twin._platter.durable_names[name] = copied
+            twin._state.names[name] = twin._state.durable_names[name] = copied
         return twin
 
-    # -- the inside -----------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _alive(self) -> None:
-        if self._generation != self._platter.generation:
+        if self._generation != self._state.generation:
             raise PowerLost
 
     def _operate(self, operation: Operation, *, partly: Callable[[], None] | None = None) -> None:
-        """Count one operation; crash or fail here if that is due.
+        """Count one operation, and crash or fail if one is scheduled here.
 
-        `partly` does a random part of the operation, for the crash in its middle.
+        `partly` performs part of the operation before a crash interrupts it.
         """
         self._alive()
-        platter = self._platter
-        platter.operations += 1
-        platter.counts[operation] = platter.counts.get(operation, 0) + 1
-        if platter.crash_at is not None and platter.operations >= platter.crash_at:
+        state = self._state
+        state.operations += 1
+        state.counts[operation] = state.counts.get(operation, 0) + 1
+        if state.crash_at is not None and state.operations >= state.crash_at:
             if partly is not None:
                 partly()
-            platter.lose_power(torn=self.torn)
-            if platter.on_crash is not None:
-                platter.on_crash()
+            state.lose_power(torn=self.torn)
+            if state.on_crash is not None:
+                state.on_crash()
             raise PowerLost
-        for fault in platter.faults:
+        for fault in state.faults:
             if fault.operation != operation:
                 continue
             if fault.after:
@@ -236,19 +231,19 @@ class ForgettingDisk:
                 continue
             fault.count -= 1
             if fault.count <= 0:
-                platter.faults.remove(fault)
+                state.faults.remove(fault)
             raise OSError(fault.number, os.strerror(fault.number))
 
     def _room_for(self, growth: int) -> None:
         if self.capacity_bytes is None or growth <= 0:
             return
-        used = sum(len(content.visible) for content in self._platter.names.values())
+        used = sum(len(content.visible) for content in self._state.names.values())
         if used + growth > self.capacity_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 class ForgettingFile:
-    """One open file of a `ForgettingDisk`; satisfies `raft.protocols.File`."""
+    """An open file on a `FaultyDisk`. Implements Raft's `File` protocol."""
 
     def __init__(self, disk: ForgettingDisk, content: Content) -> None:
         self._disk = disk
@@ -258,7 +253,7 @@ class ForgettingFile:
     def write_at(self, offset: int, data: bytes) -> None:
         """Write all of `data`, visible at once, durable after `sync`; raises OSError."""
         data = bytes(data)
-        with self._disk._platter.mutex:
+        with self._disk._state.mutex:
             self._usable()
             self._disk._operate("write", partly=lambda: self._content.pending.append((offset, data)))
             self._disk._room_for(offset + len(data) - len(self._content.visible))
@@ -267,21 +262,21 @@ class ForgettingFile:
 
     def read_at(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes; shorter at the end of the file."""
-        with self._disk._platter.mutex:
+        with self._disk._state.mutex:
             self._usable()
             self._disk._operate("read")
             return bytes(self._content.visible[offset : offset + length])
 
     def size(self) -> int:
         """Current size in bytes."""
-        with self._disk._platter.mutex:
+        with self._disk._state.mutex:
             self._usable()
             self._disk._alive()
             return len(self._content.visible)
 
     def sync(self) -> None:
-        """Make all written data durable, or fail and drop it from what will ever be written."""
-        with self._disk._platter.mutex:
+        """Make all writes durable. If the sync fails, the pending writes are never persisted."""
+        with self._disk._state.mutex:
             self._usable()
             try:
                 self._disk._operate("sync")
@@ -297,7 +292,7 @@ class ForgettingFile:
             self._content.pending.clear()
 
     def close(self) -> None:
-        """Release the file; nothing is synced by it."""
+        """Close the file without syncing it."""
         self._closed = True
 
     def _usable(self) -> None:

@@ -1,7 +1,4 @@
-"""The errors of chaos: bad scenarios, unreadable traces, refused faults.
-
-Owns: their codes.  Must not know: the command line, which prints them.
-"""
+"""Errors raised by the chaos tools."""
 
 from __future__ import annotations
 
@@ -9,31 +6,31 @@ from raft.errors import SkerryError
 
 
 class ChaosError(SkerryError):
-    """Something about breaking the cluster on purpose failed."""
+    """Base class for errors from the chaos tools."""
 
     code = "chaos-error"
 
 
 class ScenarioInvalid(ChaosError):
-    """The scenario file does not describe a scenario; the message says where and why."""
+    """The scenario file is invalid. The message says where and why."""
 
     code = "scenario-invalid"
 
 
 class BreakUnknown(ChaosError):
-    """There is no deliberate bug of that name, or none of that kind of process."""
+    """No mutation has that name, or it does not apply to this kind of process."""
 
     code = "break-unknown"
 
 
 class TraceUnreadable(ChaosError):
-    """A trace file is damaged before its last line; the message names file and line."""
+    """A trace file is corrupt before its last line. The message names the file and line."""
 
     code = "trace-unreadable"
 
 
 class ProxyUnreachable(ChaosError):
-    """The proxy's API does not answer, or not as it should."""
+    """The proxy's API did not respond, or its response was malformed."""
 
     code = "proxy-unreachable"
     retryable = True
@@ -41,19 +38,19 @@ class ProxyUnreachable(ChaosError):
 
 
 class ProxyRefused(ChaosError):
-    """The proxy's API refused a call."""
+    """The proxy's API rejected a request."""
 
     code = "proxy-refused"
 
 
 class SelectorUnresolved(ChaosError):
-    """A scenario names a role that nobody holds now."""
+    """A scenario's selector, such as `leader`, matches no process at the moment."""
 
     code = "selector-unresolved"
     retryable = True
 
 
 class ProxyConfigInvalid(ChaosError):
-    """The proxy's file of links cannot be used."""
+    """The proxy's link configuration file is invalid."""
 
     code = "proxy-config-invalid"

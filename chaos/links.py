@@ -1,13 +1,10 @@
-"""The directed link matrix, and its backend of proxies.
+"""Cut and delay the directed links of a live cluster through Toxiproxy.
 
-Owns: what "cut a→b" means, and which proxies and toxics make it.  Must not know: scenarios,
-roles, time.
+Each ordered pair of replicas (a, b) has its own WebSocket, which a dials and on which only a sends. Responses travel on
+(b, a). So the link a→b is exactly the proxy ``a~b``, and cutting it blocks both streams of that proxy.
 
-Every directed pair (a, b) has its own WebSocket that a dials and on which only a sends; b's
-answers travel on the pair (b, a).  So the link a→b is wholly the proxy ``a~b``: its upstream
-stream carries a's messages, its downstream stream only handshakes and pongs.  Cutting a→b
-silences both streams of ``a~b``.  Agents dial replicas and nobody dials agents: the one link
-of ``a1`` and ``n1`` is ``a1~n1``, and cutting either direction cuts it whole.
+Agents dial replicas, and nothing dials agents. The only link between ``a1`` and ``n1`` is ``a1~n1``, so cutting either
+direction cuts both.
 """
 
 from __future__ import annotations
@@ -22,24 +19,24 @@ Pair = tuple[str, str]
 
 
 def proxy_name(pair: Pair) -> str:
-    """``source~target``."""
+    """Return the proxy name of a link: ``source~target``."""
     return f"{pair[0]}~{pair[1]}"
 
 
 def parse_pair(name: str) -> Pair | None:
-    """Inverse of `proxy_name`; None for a proxy that is no link."""
+    """Parse a proxy name into a link. Return None if the name is not of the form ``source~target``."""
     source, tilde, target = name.partition("~")
     return (source, target) if tilde and source and target else None
 
 
 class Matrix:
-    """Which links exist."""
+    """The set of directed links in a cluster."""
 
     def __init__(self, pairs: Iterable[Pair]) -> None:
         self.pairs = tuple(sorted(pairs))
 
     def directed(self, sources: Sequence[str], targets: Sequence[str]) -> list[Pair]:
-        """The links that carry anything from `sources` to `targets`."""
+        """Return the links that carry traffic from `sources` to `targets`."""
         return [
             (source, target)
             for source, target in self.pairs
@@ -55,7 +52,7 @@ class Matrix:
 
 
 class ProxyLinks:
-    """Cuts, delays and heals links by toxics, through toxiproxy-python."""
+    """Cut, delay and heal links by adding and removing Toxiproxy toxics."""
 
     def __init__(self, client: ToxiproxyClient) -> None:
         self._client = client
@@ -67,11 +64,11 @@ class ProxyLinks:
         return Matrix(pair for pair in found if pair is not None)
 
     async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Not a byte passes on these links until `heal`."""
+        """Block all traffic on these links until `heal`."""
         await self._inject(fault, pairs, "timeout", {"timeout": 0})
 
     async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Messages on these links arrive late until `heal`."""
+        """Delay messages on these links until `heal`."""
         attributes = {"latency": latency_ms, "jitter": jitter_ms}
         await self._inject(fault, pairs, "latency", attributes, streams=("upstream",))
 
@@ -85,9 +82,9 @@ class ProxyLinks:
         streams: Sequence[str] = STREAMS,
     ) -> None:
         if not pairs:
-            raise SelectorUnresolved(f"fault {fault} touches no link", hint="name two different groups of nodes")
+            raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         if fault in self._in_force:
-            raise ProxyRefused(f"fault {fault} is in force already")
+            raise ProxyRefused(f"fault {fault} is already active")
         calls = [
             ToxicCall(proxy_name(pair), f"{fault}_{stream}", kind, stream, attributes)
             for pair in pairs
@@ -101,12 +98,12 @@ class ProxyLinks:
             raise
 
     async def heal(self, fault: str) -> None:
-        """Remove what `fault` put into force; connections close and peers dial again."""
+        """Remove the toxics of `fault`. Connections close and peers reconnect."""
         await self._client.remove_toxics(self._in_force.get(fault, []))
         self._in_force.pop(fault, None)
 
     async def heal_all(self) -> list[str]:
-        """Remove every toxic of anybody and enable every proxy; returns what was in force."""
+        """Remove all toxics and enable all proxies. Return the toxics and disabled proxies that were found."""
         in_force = [f"{proxy}:{toxic}" for proxy, toxic in await self._client.toxics()]
         disabled = [name for name, enabled in (await self._client.proxies()).items() if not enabled]
         await self._client.reset()

@@ -1,9 +1,3 @@
-"""What outlives a crash: the contents and names of a forgetting disk, and what a power loss keeps.
-
-Owns: the difference between visible and durable, torn and reordered writes, the faults that wait.
-Must not know: handles, locks' callers, or what the files mean (`chaos.disk` is the front).
-"""
-
 from __future__ import annotations
 
 import errno
@@ -13,20 +7,20 @@ from random import Random
 from typing import Literal
 
 SECTOR_BYTES = 512
-"""A torn write keeps whole sectors, except when the dice say that a sector tore too."""
+"""A torn write is cut at a sector boundary half of the time, and at an arbitrary byte otherwise."""
 
 Operation = Literal["open", "write", "read", "sync", "rename", "remove", "sync_directory"]
 
 
 class PowerLost(OSError):
-    """The power went at this operation or before it; this handle of the disk is dead."""
+    """The disk lost power during or before this operation. The handle can no longer be used."""
 
     def __init__(self) -> None:
-        super().__init__(errno.EIO, "the power went")
+        super().__init__(errno.EIO, "the disk lost power")
 
 
 class Content:
-    """One file's bytes: as visible now, as durable, and the writes between the two."""
+    """A file's visible bytes, durable bytes and unsynced writes."""
 
     __slots__ = ("durable", "pending", "visible")
 
@@ -37,7 +31,7 @@ class Content:
 
 
 def place(into: bytearray, offset: int, data: bytes) -> None:
-    """Write `data` at `offset`, zeros in between."""
+    """Write `data` at `offset`, filling any gap with zeros."""
     if offset > len(into):
         into.extend(bytes(offset - len(into)))
     into[offset : offset + len(data)] = data
@@ -55,8 +49,8 @@ class Fault:
         self.count = count
 
 
-class Platter:
-    """What outlives a crash, shared by all handles of one disk."""
+class DiskState:
+    """The contents of a disk, which survive crashes and are shared by all its handles."""
 
     def __init__(self, dice: Random, inode: str) -> None:
         self.dice = dice
@@ -79,7 +73,7 @@ class Platter:
         self.directory_pending.append(change)
 
     def lose_power(self, *, torn: bool) -> None:
-        """Forget what is unsynced, but with `torn` keep random parts of it."""
+        """Drop unsynced data. With `torn`, keep random parts of it."""
         if torn:
             for content in self.durable_names.values():
                 self._keep_some(content)
@@ -93,7 +87,7 @@ class Platter:
         self.end_generation()
 
     def _keep_some(self, content: Content) -> None:
-        """Let a random subset of the pending writes reach the platter, in random order, some torn."""
+        """Persist a random subset of the pending writes, in random order, some of them torn."""
         kept = [write for write in content.pending if self.dice.randrange(2)]
         self.dice.shuffle(kept)
         for offset, data in kept:

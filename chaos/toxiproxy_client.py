@@ -1,11 +1,8 @@
-"""toxiproxy-python, made fit for asyncio: one thread, time-outs, honest errors, the token.
+"""An asyncio wrapper around toxiproxy-python that adds timeouts, bearer tokens and proper errors.
 
-Owns: everything that is peculiar to that package.  Must not know: links, scenarios.
-
-The package blocks without a time-out, keeps host and port in class attributes, opens a TCP
-connection a call, takes a 500 or 401 for JSON of a proxy, and knows no token.  So all calls of
-this process run in one thread, each sets host and port first, and its `requests` is replaced by
-a session of ours that has a deadline and turns what it does not understand into errors.
+The library blocks without a timeout, keeps the host and port in class attributes, and parses 401 and 500 responses as
+if they were proxies. All calls therefore run on one thread, each sets the host and port first, and the library's
+``requests`` module is replaced with `_Requests`.
 """
 
 from __future__ import annotations
@@ -47,16 +44,16 @@ class ToxicCall(Struct, frozen=True):
 
 
 class _Requests:
-    """Stands where the package expects the module `requests`; belongs to the one thread."""
+    """Stand-in for the ``requests`` module inside the library. Use it only on the worker thread."""
 
     def __init__(self) -> None:
         self._session = requests.Session()
-        self._session.trust_env = False  # no proxies from the environment: this talks to the cluster's own
+        self._session.trust_env = False  # ignore HTTP_PROXY and similar variables
         self._token: str | None = None
         self._timeout_s = CALL_TIMEOUT_S
 
     def prepare(self, token: str | None, timeout_s: float) -> None:
-        """Set what the next calls use."""
+        """Set the token and timeout for subsequent calls."""
         self._token, self._timeout_s = token, timeout_s
 
     def get(self, **call: Any) -> Any:
@@ -104,12 +101,12 @@ def _said(error: Exception) -> str:
 
 
 class ToxiproxyClient:
-    """A Toxiproxy server (ours or Shopify's), driven from asyncio.
+    """Async client for a Toxiproxy server, either Skerry's or Shopify's.
 
     Args:
-        api: base URL, such as ``http://127.0.0.1:8474``.
-        token: bearer token, if the server wants one (2.13).
-        timeout_s: of each HTTP request.
+        api: Base URL, such as ``http://127.0.0.1:8474``.
+        token: Bearer token, if the server requires one (Toxiproxy 2.13).
+        timeout_s: Timeout of each HTTP request.
     """
 
     def __init__(self, api: str, *, token: str | None = None, timeout_s: float = CALL_TIMEOUT_S) -> None:
@@ -121,19 +118,19 @@ class ToxiproxyClient:
         self._server = toxiproxy.Toxiproxy()
 
     async def version(self) -> str:
-        """What the server calls itself."""
+        """Return the server's version string."""
         raw = await self._call(lambda: self._server.version())
         if raw is None:
             raise ProxyUnreachable(f"no proxy answers at {self.api}", hint="is the chaos proxy running?")
         return str(raw.decode("utf-8", "replace"))
 
     async def proxies(self) -> dict[str, bool]:
-        """Every proxy's name, and whether it is enabled."""
+        """Return {proxy name: enabled}."""
         found = await self._call(lambda: self._server.proxies())
         return {name: bool(proxy.enabled) for name, proxy in found.items()}
 
     async def toxics(self) -> list[tuple[str, str]]:
-        """All (proxy, toxic) in force."""
+        """Return (proxy, toxic) names for all active toxics."""
 
         def collect() -> list[tuple[str, str]]:
             listed = _api.APIConsumer.get("/proxies").json()
@@ -142,7 +139,7 @@ class ToxiproxyClient:
         return await self._call(collect)
 
     async def add_toxics(self, calls: Iterable[ToxicCall]) -> None:
-        """Create all, one after the other; the first failure ends it."""
+        """Create toxics in order, stopping at the first failure."""
         wanted = list(calls)
 
         def create() -> None:
@@ -158,7 +155,7 @@ class ToxiproxyClient:
         await self._call(create, requests_made=len(wanted))
 
     async def remove_toxics(self, names: Iterable[tuple[str, str]]) -> None:
-        """Remove all (proxy, toxic); those already gone are fine."""
+        """Remove the given (proxy, toxic) pairs, ignoring any that do not exist."""
         wanted = list(names)
 
         def remove() -> None:
@@ -171,7 +168,7 @@ class ToxiproxyClient:
         await self._call(remove, requests_made=len(wanted))
 
     async def set_enabled(self, proxy: str, enabled: bool) -> None:
-        """Enable or disable (refuse connections)."""
+        """Enable or disable a proxy. A disabled proxy refuses connections."""
         handle = self._proxy(proxy)
         await self._call(handle.enable if enabled else handle.disable)
 
@@ -180,20 +177,20 @@ class ToxiproxyClient:
         await self._call(lambda: self._server.reset())
 
     async def counters(self) -> dict[str, Any]:
-        """Bytes by proxy and stream; our server only."""
+        """Return byte counters per proxy and stream. Only Skerry's server supports this."""
         found: dict[str, Any] = await self._call(lambda: _api.APIConsumer.get("/counters").json())
         return found
 
     def _proxy(self, name: str) -> Any:
-        """A handle without asking for the list of all proxies first."""
+        """Return a proxy handle without fetching the proxy list."""
         return toxiproxy.Proxy(name=quote(name, safe="~"), upstream="", enabled=True, listen="")
 
     async def _call(self, function: Callable[[], Result], *, requests_made: int = 1) -> Result:
-        """Run in the one thread.
+        """Run `function` on the worker thread.
 
         Raises:
-            ProxyUnreachable: no answer in time, or none at all.
-            ProxyRefused: an answer that refuses.
+            ProxyUnreachable: The server is unreachable or timed out.
+            ProxyRefused: The server returned an error or a malformed response.
         """
 
         def in_thread() -> Result:

@@ -1,7 +1,6 @@
-"""Finding, naming and reaching members: configuration, clock, dice, links, HTTP, metrics, trace.
+"""Infrastructure shared by all Skerry processes: configuration, networking, HTTP, sharding and telemetry.
 
-Owns: the implementations of the seams that `raft.protocols` declares, and what every process
-of Skerry needs before it does anything.  Must not know: jobs, nodes or placements.
+This package implements the interfaces in `raft.protocols`. It has no notion of jobs, nodes or placement.
 """
 
 from cluster.old_python import mend_timeouts

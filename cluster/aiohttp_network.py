@@ -1,6 +1,7 @@
-"""The real network: WebSockets of aiohttp over TCP.
+"""The production implementation of `Network`: HTTP and WebSockets over TCP, using aiohttp.
 
-Owns: what aiohttp calls things, and its failures in our words.  Must not know: what anybody says.
+`Listener` adds a connection limit and a header timeout, which aiohttp lacks. Requests go straight to one handler,
+because aiohttp's router and middlewares would double the CPU cost of a small request.
 """
 
 from __future__ import annotations
@@ -41,23 +42,23 @@ DNS_CACHE_S = 2
 
 _SMALL_BYTES_MAX = 0xFFFF
 _BINARY = 0x82
-"""First byte of a frame that is a whole binary message."""
+"""First byte of an unfragmented binary WebSocket frame (RFC 6455, section 5.2)."""
 _SIZE_FOLLOWS = 126
 _HEAD, _LONGER_HEAD = Struct("!BB"), Struct("!BBH")
 
 _AT_ONCE = Struct("ii").pack(1, 0)
-"""For SO_LINGER: to close resets the connection, and drops what waits to be sent."""
+"""SO_LINGER value that makes close() reset the connection and discard unsent data."""
 
 _ASIDES = (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
 _ENDINGS = (aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
 
 
 class SocketChannel:
-    """One WebSocket; satisfies `cluster.network.Channel`.
+    """Either end of a WebSocket; implements `Channel`.
 
     Args:
-        ws: open; either end.
-        cut: ends its connection at once.
+        ws: The open WebSocket.
+        cut: Aborts the underlying connection.
     """
 
     __slots__ = ("_cut", "_ws")
@@ -67,7 +68,7 @@ class SocketChannel:
         self._cut = cut
 
     def try_send(self, data: bytes) -> bool:
-        """Send one message if that takes no waiting; a dialer never knows, as aiohttp masks what it sends."""
+        """Always return False: client frames must be masked, so they go through aiohttp."""
         return False
 
     async def send_bytes(self, data: bytes) -> None:
@@ -78,13 +79,13 @@ class SocketChannel:
             raise ChannelClosed(BROKEN, type(error).__name__) from None
 
     async def receive(self) -> bytes:
-        """The next binary message; raises ChannelClosed or ProtocolViolation."""
+        """Return the next binary message; raises ChannelClosed or ProtocolViolation."""
         try:
             message = await self._ws.receive()
             while message.type in _ASIDES:
                 if message.type is aiohttp.WSMsgType.PING:
                     await self._ws.pong(message.data)
-                await asyncio.sleep(0)  # thousands may have come together, and nothing else here waits
+                await asyncio.sleep(0)  # yield, so that a flood of pings cannot starve the event loop
                 message = await self._ws.receive()
         except (aiohttp.ClientError, OSError) as error:
             raise ChannelClosed(BROKEN, words(error)) from None
@@ -94,18 +95,18 @@ class SocketChannel:
         raise self._no_frame(message)
 
     async def close(self, reason: str = "") -> None:
-        """End in order."""
+        """Close with the WebSocket closing handshake."""
         try:
             await self._ws.close(message=reason.encode()[:100])
         except (aiohttp.ClientError, OSError, RuntimeError):
             self._cut()
 
     def cut(self) -> None:
-        """End at the socket, whatever waits in buffers."""
+        """Abort the connection, discarding buffered data."""
         self._cut()
 
     async def hang_up(self) -> None:
-        """End even when the other side reads nothing: the socket first, then the object."""
+        """Abort the connection and release the WebSocket, even if the peer is not reading."""
         self._cut()
         try:
             async with asyncio.timeout(HANG_UP_S):
@@ -114,7 +115,7 @@ class SocketChannel:
             return  # the cancelled close() has dropped the connection
 
     def _no_frame(self, message: aiohttp.WSMessage) -> Exception:
-        """What a message that is no binary one means."""
+        """Return the exception to raise for a non-binary message."""
         if message.type is aiohttp.WSMsgType.CLOSE:
             return ChannelClosed(message.data or NORMAL, message.extra or "")
         if message.type in _ENDINGS:
@@ -125,9 +126,9 @@ class SocketChannel:
 
 
 class AcceptedChannel(SocketChannel):
-    """The accepting end, which writes small messages itself: unmasked, a frame is a short head and the data.
+    """The server end of a WebSocket.
 
-    What is not so simple is aiohttp's: a large message, one that may have to wait, one after the end.
+    Server frames are unmasked, so small messages are written straight to the transport. All others go through aiohttp.
     """
 
     __slots__ = ("_protocol",)
@@ -137,7 +138,7 @@ class AcceptedChannel(SocketChannel):
         self._protocol = protocol
 
     def try_send(self, data: bytes) -> bool:
-        """Send one message if that takes no waiting."""
+        """Send one message if that is possible without blocking, and return whether it was sent."""
         protocol, size = self._protocol, len(data)
         transport = protocol.transport
         if (
@@ -154,7 +155,7 @@ class AcceptedChannel(SocketChannel):
 
 
 class SocketClient:
-    """Outgoing connections; satisfies `cluster.network.Client`."""
+    """Opens outgoing connections; implements `Client`."""
 
     def __init__(self, session: aiohttp.ClientSession, routes: Mapping[str, str] | None = None) -> None:
         self._session = session
@@ -200,7 +201,7 @@ class SocketClient:
 
 
 class SocketKnock:
-    """An upgrade request; satisfies `cluster.network.Knock`."""
+    """A WebSocket upgrade request; implements `UpgradeRequest`."""
 
     def __init__(self, request: web.BaseRequest) -> None:
         self.response: web.WebSocketResponse | None = None
@@ -208,15 +209,15 @@ class SocketKnock:
 
     @property
     def remote(self) -> str | None:
-        """The dialer's IP address."""
+        """The client's IP address."""
         return self._request.remote
 
     def header(self, name: str) -> str:
-        """A header of the request; "" if it is not there."""
+        """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> SocketChannel:
-        """Open it; raises NotAnUpgrade or another ConnectionError."""
+        """Accept the upgrade; raises NotAnUpgrade or another ConnectionError."""
         ws = web.WebSocketResponse(max_msg_size=frame_bytes_max, compress=False, autoping=False, timeout=close_s)
         if not ws.can_prepare(self._request).ok:
             raise NotAnUpgrade("not a WebSocket upgrade")
@@ -230,10 +231,10 @@ class SocketKnock:
 
 
 class AiohttpNetwork:
-    """TCP of this machine; satisfies `cluster.network.Network`.
+    """This machine's TCP stack; implements `Network`.
 
     Args:
-        routes: addresses at which to dial others instead.
+        routes: Maps an address to the address to dial instead, such as a proxy's.
     """
 
     def __init__(self, routes: Mapping[str, str] | None = None) -> None:
@@ -241,7 +242,7 @@ class AiohttpNetwork:
 
     @asynccontextmanager
     async def client(self, *, connections_max: int = 0, reuse: bool = True) -> AsyncIterator[SocketClient]:
-        """Outgoing connections."""
+        """Create a client for outgoing connections."""
         async with aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=connections_max, ttl_dns_cache=DNS_CACHE_S, force_close=not reuse),
             cookie_jar=aiohttp.DummyCookieJar(),
@@ -258,13 +259,13 @@ class AiohttpNetwork:
         api: Application | None = None,
         limits: ListenLimits | None = None,
     ) -> Listener:
-        """Serve a port; raises PortInUse or ListenFailed."""
+        """Listen on `address`; raises PortInUse or ListenFailed."""
         sockets = sockets or {}
         return await listen(handling(sockets, api), address, key=key, limits=limits)
 
 
 def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> Handler:
-    """Who answers knocks, by path, and everything else, as one handler for `cluster.sockets`."""
+    """Build a handler that dispatches WebSocket upgrades by path and passes all other requests to `api`."""
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         path = request.rel_url.raw_path
@@ -274,7 +275,7 @@ def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> 
             answer = await on_knock(taken)
             if taken.response is not None:
                 return taken.response
-            assert answer is not None, "who gives no answer has accepted"
+            assert answer is not None, "a handler that returns no response must accept the upgrade"
             return web_response(answer)
         if api is not None:
             return await _answered(SocketRequest(request, path), api)
@@ -284,14 +285,14 @@ def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> 
 
 
 async def _answered(request: SocketRequest, api: Application) -> web.StreamResponse:
-    """What aiohttp has to send, or to end: nobody hears how a connection broke, nor a failure after the beginning."""
+    """Run the application and return the aiohttp response. Abort the connection if a streamed response fails."""
     try:
         answer = await api.answer(request)
     except ConnectionError:
         answer = Answer(500)
         request.abort()
     if request.response is None:
-        assert answer is not None, "who gives no answer has begun one"
+        assert answer is not None, "an application that returns no response must start a streamed one"
         return web_response(answer)
     if answer is not None:
         request.abort()
@@ -299,12 +300,12 @@ async def _answered(request: SocketRequest, api: Application) -> web.StreamRespo
 
 
 def _nothing_here(path: str, known: list[str]) -> Answer:
-    hint = f"this port serves WebSockets at {', '.join(known)}; the API has a port of its own"
-    return problem_answer(problem_of(NotFound(f"nothing is at {path[:200]}", hint=hint), None))
+    hint = f"this port serves WebSockets at {', '.join(known)}; the HTTP API uses a separate port"
+    return problem_answer(problem_of(NotFound(f"path not found: {path[:200]}", hint=hint), None))
 
 
 def words(error: BaseException) -> str:
-    """A short reason for logs and trace; never contains headers."""
+    """Describe an error briefly for logs and traces. The text never contains headers."""
     if isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
         return cause.strerror.lower() if cause.strerror and "[" not in cause.strerror else "connect failed"
@@ -312,9 +313,9 @@ def words(error: BaseException) -> str:
 
 
 def _shut(ws: aiohttp.ClientWebSocketResponse) -> None:
-    """End a connection at its socket, with what the kernel has not sent yet.
+    """Reset a connection, discarding data that the kernel has not sent yet.
 
-    That may have been asked again on another connection by now, and is not to arrive after it.
+    The data may already have been retried on another connection, and must not arrive after the retry.
     """
     sock: Any = ws.get_extra_info("socket")
     if sock is None:
@@ -324,4 +325,4 @@ def _shut(ws: aiohttp.ClientWebSocketResponse) -> None:
         with socket.socket(fileno=os.dup(sock.fileno())) as twin:
             twin.shutdown(socket.SHUT_RDWR)
     except OSError:
-        return  # it has ended already
+        return  # already closed

@@ -1,5 +1,3 @@
-"""Wake a periodic loop before its interval has passed."""
-
 from __future__ import annotations
 
 import asyncio
@@ -11,7 +9,7 @@ _TIMER_SLACK_S = 0.001
 
 
 class Bell:
-    """An `asyncio.Event` for one waiting task that clears itself after each wait."""
+    """An auto-resetting `asyncio.Event` for one waiting task, used to wake a periodic loop early."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()

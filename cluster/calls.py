@@ -1,8 +1,4 @@
-"""Requests between replicas: waiting for answers, and answering within limits.
-
-Owns: pending requests, their deadlines and outcomes; the tasks that serve a peer's requests.
-Must not know: sockets, or what any method does.
-"""
+"""RPC between replicas: match responses to pending requests, and serve the requests of peers."""
 
 from __future__ import annotations
 
@@ -22,11 +18,11 @@ from raft.protocols import Clock
 Serve = Callable[[str, str, bytes], Awaitable[bytes]]
 
 LINK_PATIENCE_S = 0.5
-"""A request waits this long for a link that is down, then fails as certainly not sent."""
+"""How long a request waits for a link to come up before it fails as not sent."""
 
 
 class Pending(msgspec.Struct):
-    """One request of ours that has no answer yet."""
+    """An outgoing request that awaits its response."""
 
     peer: str
     method: str
@@ -34,16 +30,16 @@ class Pending(msgspec.Struct):
 
 
 class Calls:
-    """Both halves of request and answer.
+    """The client and server sides of replica-to-replica RPC.
 
     Args:
-        tracer: numbers the messages.
-        serve: carries out a peer's request (peer, method, body) → body.
-        link_to: the outgoing link of a peer, or None.
-        clock: the same that answers pings.
-        requests_max: requests of peers in progress at once; more are refused with ``overloaded``.
-        routine: methods that are asked all the time; the trace samples their calls like heartbeats.
-        log: bound structlog logger.
+        tracer: Allocates message numbers.
+        serve: Handles a peer's request: (peer, method, body) -> response body.
+        link_to: Returns the outgoing link to a peer, or None.
+        clock: The clock reported in pongs; request deadlines refer to it.
+        requests_max: Limit on concurrent incoming requests; more are rejected with ``overloaded``.
+        sampled_methods: Frequent methods, which are traced by sampling, like heartbeats.
+        log: A bound structlog logger.
     """
 
     def __init__(
@@ -69,11 +65,11 @@ class Calls:
         self._serving: dict[int, asyncio.Task[None]] = {}
         self._served = 0
 
-    # ---- asking -----------------------------------------------------------------------
+    # ---- client side ----
 
     async def request(self, link: PeerLink, method: str, body: bytes, *, timeout_s: float) -> bytes:
-        """The peer's answer; raises PeerNotReached, PeerUnreachable or PeerError."""
-        assert len(body) <= REQUEST_BYTES_MAX, "a request's body is bounded by its maker"
+        """Send a request and return the response body; raises PeerNotReached, PeerUnreachable or PeerError."""
+        assert len(body) <= REQUEST_BYTES_MAX, "the caller must limit the request size"
         loop, left_s = asyncio.get_running_loop(), timeout_s
         if link.session is None:
             began_s = loop.time()
@@ -87,18 +83,20 @@ class Calls:
             quiet = method in self._routine and not link.trace.sampled()
             request = Request(number, method, max(1, int(left_s * 1000)), body, quiet, link.peer_ns(left_s))
             if not link.send_call(request):
-                raise not_reached(link.peer, method, "too many requests wait already")
+                raise not_reached(link.peer, method, "the send queue is full")
             async with asyncio.timeout(left_s):
                 return await pending.future
         except TimeoutError:
             if link.outbox.cancel_request(number):
-                raise not_reached(link.peer, method, "the link took nothing") from None
-            raise _unknown(link.peer, method, f"no answer within {timeout_s:g} s") from None
+                raise not_reached(link.peer, method, "it timed out in the send queue") from None
+            raise _unknown(link.peer, method, f"no response within {timeout_s:g} s") from None
         finally:
             del self._pending[number]
 
     def answered(self, peer: str, answer: Answer | Failure) -> None:
-        """An answer came in; late ones, those of strangers and those to this replica's life before are ignored."""
+        """Complete a pending request. Ignore responses that are late, from the wrong peer or for an earlier
+        incarnation.
+        """
         pending = self._pending.get(answer.id)
         if pending is None or pending.peer != peer or pending.future.done():
             return
@@ -108,7 +106,7 @@ class Calls:
             pending.future.set_exception(_peer_error(peer, answer))
 
     def fail(self, peer: str, why: str) -> None:
-        """The link to `peer` is lost: no answer can be trusted to come."""
+        """Fail all pending requests to `peer` because its link was lost."""
         link = self._link_to(peer)
         for number, pending in self._pending.items():
             if pending.peer != peer or pending.future.done():
@@ -118,12 +116,13 @@ class Calls:
             else:
                 pending.future.set_exception(_unknown(peer, pending.method, why))
 
-    # ---- answering --------------------------------------------------------------------
+    # ---- server side ----
 
     def serve(self, peer: str, request: Request) -> None:
-        """Start answering a peer's request, unless too many are in progress, or it comes too late to matter.
+        """Start handling a peer's request, unless it has expired or too many are in progress.
 
-        A partition may have held it up; it was asked again by then, and taken back perhaps.
+        A request that a partition delayed past its deadline may already have been retried and even undone, so it must
+        not run.
         """
         if 0 < request.until_ns < self._clock.now_ns():
             return
@@ -135,7 +134,7 @@ class Calls:
         self._serving[number] = asyncio.create_task(serving, name=f"serve {request.method}")
 
     async def close(self) -> None:
-        """Stop serving; requests in progress are abandoned."""
+        """Cancel all incoming requests in progress."""
         tasks = list(self._serving.values())
         for task in tasks:
             task.cancel()
@@ -152,23 +151,23 @@ class Calls:
             async with asyncio.timeout(request.timeout_ms / 1000):
                 body = await self._serve(peer, request.method, request.body)
             if len(body) > REQUEST_BYTES_MAX:
-                raise SkerryError(f"the answer to {request.method} has {len(body)} bytes, over {REQUEST_BYTES_MAX}")
+                raise SkerryError(f"the response to {request.method} is too large: {len(body)} > {REQUEST_BYTES_MAX} B")
             return Answer(self._number(request), request.id, body)
         except SkerryError as error:
             return self._failure(request, error)
         except TimeoutError:
             return self._failure(request, PeerUnreachable(f"{request.method} did not finish in time"))
         except Exception:
-            self._log.exception("a request of a peer failed unexpectedly", peer=peer, method=request.method)
+            self._log.exception("peer request failed unexpectedly", peer=peer, method=request.method)
             return self._failure(request, SkerryError("internal error", hint="see the peer's log"))
 
     def _answer(self, peer: str, answer: Answer | Failure) -> None:
         link = self._link_to(peer)
         if link is None or not link.send_call(answer):
-            self._log.warning("an answer was dropped", peer=peer, request=answer.id)
+            self._log.warning("response dropped", peer=peer, request=answer.id)
 
     def _number(self, request: Request) -> int:
-        """The message counter of its answer; 0 when that is not recorded."""
+        """Allocate the trace counter of the response; 0 if it is not traced."""
         return 0 if request.quiet else self._tracer.stamp_number()
 
     def _failure(self, request: Request, error: SkerryError) -> Failure:
@@ -186,14 +185,14 @@ class Calls:
 
 
 def not_reached(peer: str, method: str, why: str) -> PeerNotReached:
-    """The error of a request that certainly never left."""
-    return PeerNotReached(f"{method} was not sent to {peer}: {why}", hint="retry, or ask another replica", peer=peer)
+    """Build the error for a request that was definitely not sent."""
+    return PeerNotReached(f"{method} was not sent to {peer}: {why}", hint="retry, or use another replica", peer=peer)
 
 
 def _unknown(peer: str, method: str, why: str) -> PeerUnreachable:
     return PeerUnreachable(
-        f"{method} went to {peer} but its outcome is unknown: {why}",
-        hint="ask again with the same request id",
+        f"{method} was sent to {peer} but its outcome is unknown: {why}",
+        hint="retry with the same request id",
         peer=peer,
     )
 

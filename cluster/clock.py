@@ -1,7 +1,6 @@
-"""The clocks of a real machine.
+"""The system clock, and `Wakeup`, an interruptible sleep.
 
-Owns: reading time.  Must not know: what anybody does with it.  Deciding code gets nanoseconds
-as data; only shells hold a clock.
+Only I/O code holds a clock. Decision code receives the time as an argument.
 """
 
 from __future__ import annotations
@@ -11,30 +10,30 @@ from typing import Protocol
 
 
 class WallClock(Protocol):
-    """What the trace needs: both readings, so that a simulated clock can stand in."""
+    """A source of both monotonic time and wall time."""
 
     def now_ns(self) -> int:
-        """Nanoseconds on a clock that counts suspended time too."""
+        """Return monotonic nanoseconds, including time spent suspended."""
         ...
 
     def wall_ns(self) -> int:
-        """Unix time in nanoseconds; may jump."""
+        """Return Unix time in nanoseconds; it may jump."""
         ...
 
 
 class SystemClock:
-    """CLOCK_BOOTTIME for deadlines and CLOCK_REALTIME for people; satisfies `raft.protocols.Clock`.
+    """CLOCK_BOOTTIME for deadlines and CLOCK_REALTIME for timestamps; implements `raft.protocols.Clock`.
 
-    CLOCK_BOOTTIME goes on while the machine is suspended, which CLOCK_MONOTONIC does not: a
-    lease or an election timeout must not stand still while the rest of the cluster goes on.
+    Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME advances during suspend. Leases and election timeouts must keep running then,
+    because the rest of the cluster does.
     """
 
     __slots__ = ()
 
     def now_ns(self) -> int:
-        """Nanoseconds since boot, suspended time included."""
+        """Return nanoseconds since boot, including time spent suspended."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
     def wall_ns(self) -> int:
-        """Unix time in nanoseconds.  For people and the trace, never for safety."""
+        """Return Unix time in nanoseconds. Safety must never depend on it."""
         return time.time_ns()

@@ -1,8 +1,4 @@
-"""Reading settings from file, environment and flags, and remembering where each came from.
-
-Owns: precedence, origins, and the words of every configuration error.
-Must not know: any particular setting (`cluster.settings` lists them).
-"""
+"""Load and validate settings from a TOML file, the environment and flags, recording the origin of each value."""
 
 from __future__ import annotations
 
@@ -34,7 +30,7 @@ _QUANTITIES = {
     "agent.memory": (size_bytes, SIZE_FORM),
     "agent.storage": (size_bytes, SIZE_FORM),
 }
-"""Kept as written once their form is checked; the section turns them into numbers."""
+"""Settings that are validated here but stored as text; `AgentSection` converts them to numbers."""
 _BOOLEANS = {"true": True, "false": False}
 
 
@@ -48,17 +44,17 @@ class Row(Struct, frozen=True):
 
 
 class Loaded(Struct, frozen=True):
-    """A checked configuration; `origins` maps each dotted key that is not a default to where it stands."""
+    """A validated configuration; `origins` maps each explicitly set key to where it was set."""
 
     config: Config
     origins: dict[str, str]
 
     def origin(self, key: str) -> str:
-        """Where a setting came from: ``default``, ``file skerry.toml:12``, ``env SKERRY_…``, ``flag …``."""
+        """Return a setting's origin: ``default``, ``file skerry.toml:12``, ``env SKERRY_…`` or ``flag …``."""
         return self.origins.get(key, DEFAULT_ORIGIN)
 
     def show(self) -> list[Row]:
-        """Every setting with its value and origin; secrets as ``***``."""
+        """List every setting with its value and origin, masking secrets."""
         return [Row(k.name, _shown(k, self._value(k)), self.origin(k.name), k.description) for k in all_keys().values()]
 
     def require(self, *names: str) -> None:
@@ -84,12 +80,15 @@ def load(
     environ: Mapping[str, str] | None = None,
     flags: Mapping[str, Any] | None = None,
 ) -> Loaded:
-    """The configuration of this process; raises ConfigError that names the origin and the allowed form.
+    """Load the configuration. Flags override the environment, which overrides the file.
 
     Args:
-        config_file: a TOML file that must exist, or None.
-        environ: usually ``os.environ``.
-        flags: dotted key to value (text or typed); None values count as not given.
+        config_file: A TOML file that must exist, or None.
+        environ: Usually ``os.environ``.
+        flags: Values by dotted key, as text or typed; None values are ignored.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid. The error names its origin and the expected format.
     """
     keys = all_keys()
     values: dict[str, tuple[Any, str]] = {}
@@ -111,7 +110,9 @@ def _from_file(path: Path, keys: Mapping[str, Key]) -> dict[str, tuple[Any, str]
     try:
         tables = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not TOML: {error}", hint="correct the file", origin=f"file {path}") from None
+        raise ConfigError(
+            f"{path} is not valid TOML: {error}", hint="correct the file", origin=f"file {path}"
+        ) from None
     lines = _key_lines(text)
     found: dict[str, tuple[Any, str]] = {}
     for section, table in tables.items():
@@ -149,7 +150,7 @@ def _from_flags(flags: Mapping[str, Any], keys: Mapping[str, Key]) -> dict[str, 
 
 
 def _checked(key: Key, raw: Any, origin: str) -> Any:
-    """`raw` as the setting's own type; raises ConfigError."""
+    """Convert `raw` to the setting's type; raises ConfigError."""
     try:
         value = _parsed(key, raw)
         return msgspec.convert(value, key.type)
@@ -158,14 +159,14 @@ def _checked(key: Key, raw: Any, origin: str) -> Any:
         detail = "" if key.name in SECRET_KEYS and not isinstance(error, msgspec.ValidationError) else f": {error}"
         raise ConfigError(
             f"{key.name} = {shown} is not valid{detail}",
-            hint=f"{key.name} ({key.description}) takes {_form(key)}; it stands in {origin}",
+            hint=f"{key.name} ({key.description}) takes {_form(key)}; it is set in {origin}",
             key=key.name,
             origin=origin,
         ) from None
 
 
 def _parsed(key: Key, raw: Any) -> Any:
-    """Text from file, environment or flag turned into the shape of the setting; ValueError."""
+    """Parse text into the setting's type, passing other values through; raises ValueError."""
     kind = _bare(key.type)
     container = get_origin(kind)
     if key.name in _QUANTITIES and raw != "" and isinstance(raw, str | int | float):
@@ -198,18 +199,18 @@ def _integer(field: str, raw: str) -> int:
 
 
 def _pairs(raw: str) -> dict[str, str]:
-    """``n1=host:port,n2=host:port`` as a dict."""
+    """Parse ``n1=host:port,n2=host:port`` into a dict."""
     pairs: dict[str, str] = {}
     for item in filter(None, (part.strip() for part in raw.split(","))):
         name, equals, value = item.partition("=")
         if not equals or name.strip() in pairs:
-            raise ValueError(f"{item!r} is not name=value, or names one twice")
+            raise ValueError(f"{item!r} is not name=value, or repeats a name")
         pairs[name.strip()] = value.strip()
     return pairs
 
 
 def _form(key: Key) -> str:
-    """The allowed form, in words."""
+    """Describe the expected format of a setting."""
     if key.name in _QUANTITIES:
         return _QUANTITIES[key.name][1]
     kind = _bare(key.type)
@@ -255,7 +256,7 @@ def _unknown_key(name: str, known: Any, origin: str, what: str) -> ConfigError:
 
 
 def _key_lines(text: str) -> dict[str, int]:
-    """Line number of each ``section`` and ``section.key`` of a TOML text, as far as simple scanning tells."""
+    """Map each ``section`` and ``section.key`` in a TOML text to its line number (best effort)."""
     lines: dict[str, int] = {}
     section = ""
     for number, line in enumerate(text.splitlines(), 1):
@@ -278,7 +279,7 @@ def _read_token_files(sections: dict[str, dict[str, Any]], origins: dict[str, st
         if security.get(field):
             raise ConfigError(
                 f"both security.{field} and security.{field}_file are set",
-                hint=f"keep one; they stand in {origins[f'security.{field}']} and {origin}",
+                hint=f"remove one; they are set in {origins[f'security.{field}']} and {origin}",
                 origin=origin,
             )
         token = _read_text(Path(path_text), TOKEN_FILE_BYTES_MAX, f"token file of {origin}").strip()

@@ -1,8 +1,3 @@
-"""Making one connection to a peer: the hello out, the welcome back.
-
-Owns: the upgrade request.  Must not know: when to dial or what is sent afterwards.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -30,9 +25,11 @@ CLOSE_S = 0.2
 
 
 class LinkContext(msgspec.Struct):
-    """What all links of a process share; `client` is there while the links run.
+    """State shared by all links of a process.
 
-    `refused` is told of each refusal by code: (peer, code).
+    Attributes:
+        on_rejected: Called with (peer, code) when a peer rejects the handshake.
+        client: Set while the transport is running.
     """
 
     identity: Callable[[], Identity]
@@ -47,14 +44,14 @@ class LinkContext(msgspec.Struct):
 
 
 async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, Welcome]:
-    """Connect to `peer`; the caller sets the deadline.
+    """Connect to `peer` and complete the handshake. The caller sets the timeout.
 
     Raises:
-        DialRefused: the code is in the header `REFUSED_HEADER`.
-        ConnectionError: no connection.
-        ProtocolViolation: somebody else answers there.
+        DialRefused: The peer rejected the handshake; the code is in `REFUSED_HEADER`.
+        ConnectionError: No connection could be established.
+        ProtocolViolation: Something other than `peer` listens at the address.
     """
-    assert context.client is not None, "dialling while the links do not run"
+    assert context.client is not None, "the transport is not running"
     me = context.identity()
     hello = Hello(
         PROTOCOL_VERSION,

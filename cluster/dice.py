@@ -1,7 +1,4 @@
-"""Chance, from the machine or from a seed.
-
-Owns: the two implementations of `raft.protocols.Dice`.  Must not know: who throws.
-"""
+"""Random number generators: one seeded by the OS for production, and a reproducible one for simulation."""
 
 from __future__ import annotations
 
@@ -10,30 +7,30 @@ import random
 
 
 class SystemDice:
-    """Chance of this machine.
+    """The production RNG.
 
-    Tokens are the kernel's, unguessable; throws only begin there, as asking it each time costs a system call, and every
-    message of a leader moves the election by one throw.
+    Tokens come from the kernel's CSPRNG. Integers come from a userspace generator, which avoids a system call each time
+    a message from the leader resets the election timer.
     """
 
     __slots__ = ("_random",)
 
     def __init__(self) -> None:
-        self._random = random.Random()  # noqa: S311  spreads what must not coincide, keeps no secret
+        self._random = random.Random()  # noqa: S311  used for jitter, not for secrets
 
     def below(self, bound: int) -> int:
-        """A uniform integer in ``[0, bound)``; ValueError unless ``bound >= 1``."""
+        """Return a uniform integer in ``[0, bound)``; raises ValueError if ``bound < 1``."""
         return self._random.randrange(bound)
 
     def token(self, size_bytes: int) -> bytes:
-        """`size_bytes` unguessable bytes."""
+        """Return `size_bytes` cryptographically secure random bytes."""
         return os.urandom(size_bytes)
 
 
 class SeededDice:
-    """The same throws for the same seed, in every process and on every machine.
+    """An RNG that gives the same sequence for the same seed on every machine.
 
-    For simulation and tests: its tokens can be guessed.
+    For simulation and tests only: its tokens are predictable.
     """
 
     __slots__ = ("_random", "seed")
@@ -43,15 +40,15 @@ class SeededDice:
         self._random = random.Random(f"skerry:{seed}")  # noqa: S311  repeatable on purpose
 
     def below(self, bound: int) -> int:
-        """A uniform integer in ``[0, bound)``; ValueError unless ``bound >= 1``."""
+        """Return a uniform integer in ``[0, bound)``; raises ValueError if ``bound < 1``."""
         if bound < 1:
-            raise ValueError("there is nothing below 1")
+            raise ValueError("bound must be at least 1")
         return int(self._random.random() * bound)
 
     def token(self, size_bytes: int) -> bytes:
-        """`size_bytes` repeatable bytes."""
+        """Return `size_bytes` reproducible bytes."""
         return self._random.randbytes(size_bytes)
 
     def fork(self, name: str) -> SeededDice:
-        """An independent stream; throwing one does not move the other."""
+        """Derive an independent RNG; drawing from one does not affect the other."""
         return SeededDice(f"{self.seed}/{name}")

@@ -1,7 +1,4 @@
-"""What can go wrong between a process and its surroundings.
-
-Owns: the errors of `cluster`.  Must not know: HTTP status numbers (`cluster.problems`) or exit codes.
-"""
+"""Errors of configuration, networking, peer RPC and HTTP request handling."""
 
 from __future__ import annotations
 
@@ -11,25 +8,25 @@ from raft.errors import SkerryError
 
 
 class ConfigError(SkerryError):
-    """A setting is unknown, malformed, out of range or missing; ``details["origin"]`` says where it stands."""
+    """A setting is unknown, malformed, out of range or missing; ``details["origin"]`` says where it was set."""
 
     code = "bad-config"
 
 
 class PortInUse(SkerryError):
-    """Another process listens on the address that this one is configured to use."""
+    """Another process already listens on the configured address."""
 
     code = "port-in-use"
 
 
 class ListenFailed(SkerryError):
-    """The configured address cannot be listened on (not an address of this machine, no permission)."""
+    """The configured address cannot be bound: it is not local, or permission is denied."""
 
     code = "listen-failed"
 
 
 class PeerUnreachable(SkerryError):
-    """A request went out and no answer came back in time: it may have been carried out."""
+    """A request was sent but no response arrived in time, so it may have been executed."""
 
     code = "peer-unreachable"
     retryable = True
@@ -37,18 +34,18 @@ class PeerUnreachable(SkerryError):
 
 
 class PeerNotReached(PeerUnreachable):
-    """A request never left this process: it was certainly not carried out."""
+    """A request was never sent, so it was definitely not executed."""
 
     outcome = "not-done"
 
 
 class PeerError(SkerryError):
-    """The peer answered a request with an error; its own code and fields are in the details.
+    """The peer responded with an error.
 
     Attributes:
-        peer_code: the code the peer gave, such as ``not-leader``.
-        peer_retryable: whether the peer called it retryable.
-        peer_outcome: ``not-done`` or ``unknown``, as the peer said.
+        peer_code: The peer's error code, such as ``not-leader``.
+        peer_retryable: Whether the peer marked the error as retryable.
+        peer_outcome: ``not-done`` or ``unknown``, as reported by the peer.
     """
 
     code = "peer-error"
@@ -63,37 +60,37 @@ class PeerError(SkerryError):
 
 
 class Unauthorized(SkerryError):
-    """No token, or not one that this cluster knows."""
+    """The token is missing or unknown."""
 
     code = "unauthorized"
 
 
 class Forbidden(SkerryError):
-    """The token is known but its scopes do not cover this call."""
+    """The token is valid but lacks the required scope."""
 
     code = "forbidden"
 
 
 class BadRequest(SkerryError):
-    """The call is malformed: broken JSON, an unknown field, a wrong type or unit."""
+    """The request is malformed: invalid JSON, an unknown field, or a wrong type or unit."""
 
     code = "bad-request"
 
 
 class NotFound(SkerryError):
-    """Nothing has this name."""
+    """The requested resource does not exist."""
 
     code = "not-found"
 
 
 class MethodNotAllowed(SkerryError):
-    """The path exists, the method does not."""
+    """The path does not support this HTTP method."""
 
     code = "method-not-allowed"
 
 
 class BodyTooLarge(SkerryError):
-    """The body is larger than this call accepts."""
+    """The request body exceeds the size limit."""
 
     code = "body-too-large"
 
@@ -112,7 +109,7 @@ class RequestTimeout(SkerryError):
 
 
 class TooManyRequests(SkerryError):
-    """This process already handles as many calls as it accepts at once."""
+    """The limit on concurrent requests has been reached."""
 
     code = "too-many-requests"
     retryable = True

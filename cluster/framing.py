@@ -1,15 +1,11 @@
-"""What travels on a link, and the rules of admission: bytes in, checked data out.
+"""The wire format of replica-to-replica links, and validation of the handshake. No I/O.
 
-Owns: the wire types of links, their limits, and the judgement of a hello.
-Must not know: sockets, tasks, or what a consensus message means.
+A link is a one-way WebSocket: only the dialer sends frames, and responses return on the reverse link. The dialer's
+`Hello` travels in a header of the upgrade request, so a rejection is an ordinary HTTP response and unauthenticated data
+never reaches the frame decoder. The listener sends a single message, its `Welcome`.
 
-A link is one WebSocket in one direction: only its dialer sends frames, answers come back on the
-reverse link.  The dialer's hello travels in the headers of the upgrade request, so a refusal is
-an ordinary HTTP answer and nothing unauthenticated ever reaches the frame decoder.  The listening side
-sends one message, its welcome.
-
-A frame is the MessagePack array ``[lamport, hlc, [item, …]]``; an item is an array whose first
-element is its tag.  ``counter`` is the last part of the trace's message id (0 = not traced).
+A frame is the MessagePack array ``[lamport, hlc, [item, …]]``. Each item is an array that starts with its tag. An
+item's ``counter`` is the last part of its trace message ID, or 0 if it is not traced.
 """
 
 from __future__ import annotations
@@ -33,16 +29,16 @@ HELLO_HEADER = "Skerry-Hello"
 REFUSED_HEADER = "Skerry-Refused"
 
 FRAME_BYTES_MAX = 8 << 20
-"""Largest frame; a claim of more closes the link before a byte of it is buffered."""
+"""Maximum frame size. A frame that announces more closes the link before it is buffered."""
 BATCH_BYTES = 1 << 20
-"""A frame takes no further item once it holds this much."""
+"""No more items are added to a frame once it reaches this size."""
 REQUEST_BYTES_MAX = 4 << 20
-"""Largest body of a request or an answer."""
+"""Maximum size of a request or response body."""
 HELLO_BYTES_MAX = 2048
 
 WRONG_CLUSTER = "wrong-cluster"
 WRONG_GENERATION = "wrong-generation"
-BAD_TOKEN = "bad-token"  # noqa: S105  the name of a refusal
+BAD_TOKEN = "bad-token"  # noqa: S105  an error code
 PROTOCOL_VERSION_DIFFERS = "protocol-version"
 WRONG_NODE = "wrong-node"
 UNKNOWN_NODE = "unknown-node"
@@ -54,7 +50,7 @@ TOO_MANY_LINKS = "too-many-links"
 STOPPING = "stopping"
 
 _COUNTER_BITS, _LIFE_BITS = 36, 26
-"""Of a request's id: the counter lasts for months under load, and hardly two lives in a row begin alike."""
+"""Layout of a request ID. The counter lasts for months under load, and consecutive incarnations rarely collide."""
 
 Counter = Annotated[int, Meta(ge=0, lt=1 << 62)]
 Clock = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -63,9 +59,12 @@ Body = Annotated[bytes, Meta(max_length=REQUEST_BYTES_MAX)]
 
 
 class Hello(Struct, frozen=True, gc=False, array_like=True):
-    """Who dials whom.  `cluster_id` is "" until the dialer's cluster is formed; it listens at `address`.
+    """The dialer's half of the handshake.
 
-    `understands`: the newest version of what log entries carry that its program knows; 0: it does not say.
+    Attributes:
+        cluster_id: Empty until the dialer's cluster is bootstrapped.
+        address: Where the dialer accepts links.
+        command_version: The newest log command version that the dialer supports; 0 if unspecified.
     """
 
     protocol: int
@@ -81,7 +80,7 @@ class Hello(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Welcome(Struct, frozen=True, gc=False, array_like=True):
-    """Who answers; the hello was accepted."""
+    """The listener's reply to an accepted `Hello`."""
 
     protocol: int
     node: Short
@@ -91,21 +90,21 @@ class Welcome(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Consensus(Struct, frozen=True, gc=False, array_like=True, tag=1):
-    """One message of consensus; losing it is legal."""
+    """A Raft message. It may be dropped."""
 
     counter: Counter
     message: Message
 
 
 class Ping(Struct, frozen=True, gc=False, array_like=True, tag=2):
-    """The dialer asks for proof that link number `link` still carries anything."""
+    """A liveness probe for the connection numbered `link`."""
 
     link: Counter
     number: Counter
 
 
 class Pong(Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """Proof, sent on the reverse link when its sender's clock said `at_ns` (0 from an older program)."""
+    """The reply to a `Ping`, sent on the reverse link; `at_ns` is the sender's clock (0 if unspecified)."""
 
     link: Counter
     number: Counter
@@ -113,11 +112,12 @@ class Pong(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
 
 class Request(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """A call to the peer, which gives up after `timeout_ms`.
+    """An RPC request, which the peer abandons after `timeout_ms`.
 
-    `until_ns`: once the peer's clock says that, nobody waits for the answer, and the call is not to begin; 0 = unknown.
-    `id` names it among those of all lives of its sender: it is the message counter on top of `first_request`.
-    A `quiet` one, and its answer, is outside the trace's sample.
+    Attributes:
+        id: `request_id_base` plus the message counter, so that IDs differ between incarnations.
+        untraced: Neither the request nor its response is recorded in the trace.
+        until_ns: Deadline on the receiver's clock, after which the request must not start; 0 if unknown.
     """
 
     id: Counter
@@ -129,7 +129,7 @@ class Request(Struct, frozen=True, gc=False, array_like=True, tag=4):
 
 
 class Answer(Struct, frozen=True, gc=False, array_like=True, tag=5):
-    """The result of request `id`; a `counter` of 0 is not in the trace."""
+    """The successful response to request `id`."""
 
     counter: Counter
     id: Counter
@@ -137,7 +137,7 @@ class Answer(Struct, frozen=True, gc=False, array_like=True, tag=5):
 
 
 class Failure(Struct, frozen=True, gc=False, array_like=True, tag=6):
-    """Request `id` failed.  `details` is JSON text; a `counter` of 0 is not in the trace."""
+    """The error response to request `id`; `details` is JSON."""
 
     counter: Counter
     id: Counter
@@ -149,21 +149,22 @@ class Failure(Struct, frozen=True, gc=False, array_like=True, tag=6):
     details: Annotated[bytes, Meta(max_length=65_536)]
 
 
+Call = Request | Answer | Failure
 Item = Consensus | Ping | Pong | Request | Answer | Failure
 
 
 def first_request(incarnation: str) -> int:
-    """Where the ids of a life's requests begin: a peer may answer a request only after who asked has restarted."""
+    """Return the base of an incarnation's request IDs, which keeps a late response from matching after a restart."""
     return crc32(incarnation.encode()) % (1 << _LIFE_BITS) << _COUNTER_BITS
 
 
 def counter_in(request_id: int) -> int:
-    """The message counter in the id of a request."""
+    """Extract the message counter from a request ID."""
     return request_id & (1 << _COUNTER_BITS) - 1
 
 
 class Frame(Struct, frozen=True, gc=False, array_like=True):
-    """A batch of items with the sender's clocks after all of them were recorded."""
+    """A batch of items, with the sender's logical clocks after all of them were traced."""
 
     lc: Clock
     hlc: Clock
@@ -171,10 +172,12 @@ class Frame(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Identity(Struct, frozen=True, gc=False):
-    """Who this process is at this moment, as hellos are judged against it.
+    """The local replica's current identity, against which handshakes are validated.
 
-    `retired` are the stores that the committed configuration has replaced: they may not speak any more.
-    `address` is where it listens for others, `understands` as in `Hello`.
+    Attributes:
+        retired: IDs of stores that the committed configuration has replaced; they may no longer connect.
+        address: Where this replica accepts links.
+        command_version: See `Hello`.
     """
 
     node: str
@@ -189,7 +192,7 @@ class Identity(Struct, frozen=True, gc=False):
 
 
 class LiveLink(Struct, frozen=True, gc=False):
-    """A link that carried something just now: whose it is, of which process, on which store."""
+    """The sender of an inbound link that was recently active."""
 
     node: str
     incarnation: str
@@ -197,7 +200,7 @@ class LiveLink(Struct, frozen=True, gc=False):
 
 
 class Refusal(Struct, frozen=True, gc=False):
-    """Why a hello is not accepted, for both sides' logs."""
+    """The reason for rejecting a handshake, logged on both sides."""
 
     code: str
     message: str
@@ -212,17 +215,17 @@ _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 
 
 def encode_item(item: Item) -> bytes:
-    """Wire bytes of one item."""
+    """Encode one item."""
     return _encoder.encode(item)
 
 
 def encode_frame(lc: int, hlc: int, items: list[bytes]) -> bytes:
-    """Wire bytes of a frame of encoded items."""
-    return _encoder.encode((lc, hlc, list(map(Raw, items))))  # as a `Frame`, which takes longer
+    """Encode a frame from already encoded items."""
+    return _encoder.encode((lc, hlc, list(map(Raw, items))))  # same bytes as a `Frame`, but faster
 
 
 def decode_frame(data: bytes) -> Frame:
-    """The frame, its items still raw; raises ProtocolViolation."""
+    """Decode a frame, leaving its items raw; raises ProtocolViolation."""
     try:
         return _frame_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -230,7 +233,7 @@ def decode_frame(data: bytes) -> Frame:
 
 
 def decode_item(raw: Raw) -> Item:
-    """One checked item; raises ProtocolViolation."""
+    """Decode and validate one item; raises ProtocolViolation."""
     try:
         return _item_decoder.decode(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -238,7 +241,7 @@ def decode_item(raw: Raw) -> Item:
 
 
 def encode_hello(hello: Hello) -> str:
-    """Header text of a hello."""
+    """Encode a hello as an HTTP header value."""
     return base64.urlsafe_b64encode(_encoder.encode(hello)).decode("ascii")
 
 
@@ -253,7 +256,7 @@ def decode_hello(text: str) -> Hello:
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
-    """The only message that the listening side sends on a link."""
+    """Encode a welcome, the only message that the listener sends."""
     return _encoder.encode(welcome)
 
 
@@ -266,13 +269,12 @@ def decode_welcome(data: bytes) -> Welcome:
 
 
 def judge(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLink, ...]) -> Refusal | None:
-    """Whether to let a dialer in whose token is right; None = yes.
+    """Validate the handshake of an authenticated dialer, and return None to accept it.
 
     Args:
-        hello: what it says.
-        me: who answers.
-        peers: ids of the replicas that are known here.
-        live: links that carried something just now.
+        me: The local replica.
+        peers: IDs of the known replicas.
+        live: Recently active inbound links.
     """
     if hello.protocol != PROTOCOL_VERSION:
         return Refusal(
@@ -288,38 +290,38 @@ def judge(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLi
         if hello.generation != me.generation:
             return Refusal(
                 WRONG_GENERATION,
-                f"{hello.node} is of generation {hello.generation}, {me.node} of {me.generation}",
-                "the cluster began anew without the older one: start that with an empty directory and --join",
+                f"{hello.node} has generation {hello.generation}, but {me.node} has {me.generation}",
+                "the cluster was restored: restart the older replica with an empty directory and --join",
             )
     if hello.to != me.node:
         return Refusal(
             WRONG_NODE,
-            f"{hello.node} wants {hello.to}, but this address is {me.node}",
+            f"{hello.node} dialed {hello.to}, but this address is {me.node}",
             f"correct the address of {hello.to} in replica.peers of {hello.node}",
         )
     return _judge_name(hello, me, peers) or _judge_store(hello, me, live)
 
 
 def _judge_name(hello: Hello, me: Identity, peers: Collection[str]) -> Refusal | None:
-    """Who is of the same cluster may speak: it may have been added while we were away.  Else the name must be known."""
+    """Require a known replica ID, unless the dialer is in this cluster: it may have been added while we were down."""
     if hello.node == me.node:
         return Refusal(
-            DUPLICATE_NODE, f"another process calls itself {me.node}", "give each replica its own replica.id"
+            DUPLICATE_NODE, f"another process uses the replica ID {me.node}", "give each replica its own replica.id"
         )
     related = hello.cluster_id != "" and hello.address != "" and me.cluster_id in ("", hello.cluster_id)
     if hello.node not in peers and not related:
-        return Refusal(UNKNOWN_NODE, f"{me.node} knows no replica {hello.node}", "start it with --join to add it")
+        return Refusal(UNKNOWN_NODE, f"replica {hello.node} is unknown to {me.node}", "start it with --join to add it")
     return None
 
 
 def _judge_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Refusal | None:
-    """A store speaks through one live process, and never again after it was replaced."""
+    """Reject a store that was replaced, and a store or replica ID that another live process is using."""
     store = hello.store_id
     if store in me.retired:
         return Refusal(
             RETIRED_STORE,
-            f"store {store[:8]}… of {hello.node} was removed or replaced, and has no voice any more",
-            f"nothing if {hello.node} was removed; else start it with an empty directory, or its newer one",
+            f"store {store[:8]}… of {hello.node} was removed or replaced, and may no longer connect",
+            f"unless {hello.node} was removed on purpose, start it with an empty or its current data directory",
         )
     others = [link for link in live if link.incarnation != hello.incarnation]
     if store == me.store_id or store in [link.store_id for link in others]:
@@ -331,7 +333,7 @@ def _judge_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Refu
     if hello.node in [link.node for link in others]:
         return Refusal(
             DUPLICATE_NODE,
-            f"another live process calls itself {hello.node}",
+            f"another live process uses the replica ID {hello.node}",
             "give each replica its own replica.id, or stop the other process",
         )
     return None

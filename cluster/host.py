@@ -1,10 +1,7 @@
-"""What a process gets from the machine it runs on.
+"""`Host`: everything a process gets from its machine, such as clock, RNG, threads, disk and network.
 
-Owns: the seam between a whole process and its machine, and the real machine.
-Must not know: which kind of process asks.
-
-`scheduler.assembly.Replica` and `agents.agent.Agent` take one; nothing below them reads a clock, throws dice, opens
-a file or starts a thread by itself.  The simulator gives them another (`chaos.sim`).
+Replicas and agents reach the machine only through a `Host`. That lets the simulator run them unchanged on a simulated
+one.
 """
 
 from __future__ import annotations
@@ -26,11 +23,11 @@ from raft.protocols import Dice, Disk, Threads
 from raft.threads import SystemThreads
 
 GC_FIRST_GENERATION = 5_000
-"""More objects than that, new ones, are walked at once: a few milliseconds."""
+"""Generation-0 threshold of the garbage collector. Scanning this many objects takes a few milliseconds."""
 
 
 class Host(Protocol):
-    """One machine, as one process on it sees it."""
+    """A machine, as seen by one process."""
 
     @property
     def clock(self) -> WallClock:
@@ -39,52 +36,51 @@ class Host(Protocol):
 
     @property
     def dice(self) -> Dice:
-        """Chance."""
+        """The random number generator."""
         ...
 
     @property
     def threads(self) -> Threads:
-        """Where work goes that may block."""
+        """Threads for blocking work."""
         ...
 
     @property
     def network(self) -> Network:
-        """How it reaches others and is reached."""
+        """Access to the network."""
         ...
 
     @property
     def program(self) -> str:
-        """What runs on it (`cluster.program`)."""
+        """The version of the running Skerry build."""
         ...
 
     def disk(self, directory: str) -> Disk:
-        """A directory of files, made if it is missing; raises StoreError."""
+        """Open a directory, creating it if needed; raises StoreError."""
         ...
 
     def tracer(
         self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
     ) -> Tracer:
-        """The trace of a process named `node`, of a new incarnation.
+        """Create the tracer for a new incarnation of the process `node`.
 
         Args:
-            node: id of the process in the trace.
-            directory: as configured; "" turns the trace off.
-            roll_bytes: a file this large is followed by the next one.
-            heartbeat_sample: links trace one in this many heartbeats.
-            meta: what the trace opens with.
+            directory: Where to write the trace; "" disables tracing.
+            roll_bytes: File size at which a new trace file is started.
+            heartbeat_sample: Trace one in this many heartbeats.
+            meta: Fields of the first event in each file.
         """
         ...
 
     def settle(self) -> None:
-        """Everything that stays until the process ends has been made."""
+        """Signal that startup is complete and all long-lived objects exist."""
         ...
 
 
 class SystemHost:
-    """This machine; satisfies `Host`.
+    """The real machine; implements `Host`.
 
     Args:
-        routes: link addresses at which to dial others instead.
+        routes: Maps a link address to the address to dial instead.
     """
 
     def __init__(self, routes: Mapping[str, str] | None = None) -> None:
@@ -95,13 +91,13 @@ class SystemHost:
         self.program = program()
 
     def disk(self, directory: str) -> RealDisk:
-        """A directory of the file system."""
+        """Open a directory on the local file system."""
         return RealDisk(Path(directory))
 
     def tracer(
         self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
     ) -> Tracer:
-        """A trace in files."""
+        """Create a tracer that writes to files."""
         return file_tracer(
             node,
             Path(directory) if directory else None,
@@ -113,15 +109,15 @@ class SystemHost:
         )
 
     def settle(self) -> None:
-        """Tame the garbage collector."""
+        """Tune the garbage collector."""
         tame_collector()
 
 
 def tame_collector() -> None:
-    """Keep the garbage collector from walking, again and again, what was made up to now.
+    """Exclude all existing objects from garbage collection, and collect less often.
 
-    What is made later and stays should be nothing that it walks (`gc=False`, bytes, arrays): all of it is walked
-    at once whenever it has grown by a quarter.
+    Long-lived data created later should be untracked (`gc=False`, bytes, arrays). Otherwise a full collection scans it
+    each time it grows by a quarter.
     """
     gc.collect()
     gc.freeze()

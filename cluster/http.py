@@ -1,16 +1,14 @@
-"""One table of routes that serves, checks and describes an HTTP API.
+"""Serve an HTTP API from a route table: routing, authentication, limits, decoding and the OpenAPI 3.1 document.
 
-Owns: tokens, limits, decoding, and how every error becomes a problem document.
-Must not know: what any route does.  The same table makes ``/openapi.json`` (`cluster.openapi`).
-
-A handler gets a `Call` and returns a struct (sent as JSON), bytes or text (sent as the route's media type) or None
-(204); that of a stream answers by `Request.begin`, and what it returns does not matter.  It raises `SkerryError`
-for what can be acted upon; anything else is our bug: logged, answered 500 ``internal``, and the connection goes on.
+A handler receives a `Call` and returns a struct (sent as JSON), bytes or text (sent as the route's media type), or None
+(204). A streaming handler responds through `Request.begin` instead. A `SkerryError` becomes a problem document. Any
+other exception is a bug: it is logged and reported as 500 ``internal``.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from http import HTTPMethod
@@ -24,25 +22,26 @@ from msgspec import Struct
 from cluster.errors import (
     BadRequest,
     BodyTooLarge,
+    Forbidden,
     MethodNotAllowed,
     NotFound,
     RequestTimeout,
     TooManyRequests,
+    Unauthorized,
     UnsupportedMediaType,
 )
 from cluster.network import Answer, Request
-from cluster.openapi import describe
 from cluster.paths import Found, Paths
-from cluster.problems import STATUSES, Problem, problem_answer, problem_of
+from cluster.problems import PROBLEM_TYPE, STATUSES, Problem, problem_answer, problem_of
 from cluster.security import Authority, Scope
 from raft.errors import SkerryError
 
 JSON = "application/json"
-_PATHS_HINT = "GET /openapi.json of the API lists its paths"
+_PATHS_HINT = "GET /openapi.json lists the API's paths"
 
 
 class HttpLimits(Struct, frozen=True):
-    """Bounds of one application; those of connections are in `cluster.sockets.ListenLimits`."""
+    """Request limits of one API. Connection limits are in `ListenLimits`."""
 
     body_bytes_max: int = 1 << 20
     body_timeout_s: float = 10.0
@@ -51,14 +50,14 @@ class HttpLimits(Struct, frozen=True):
 
 
 class Call(Struct):
-    """One request, checked and decoded.
+    """An authenticated and decoded request.
 
     Attributes:
-        request: for streams and headers.
-        path: the path's parameters, percent-decoded.
-        body: decoded to the route's `body` type, or None.
-        query: decoded to the route's `query` type, or None.
-        scope: what the caller's token allows.
+        request: The raw request, for headers and streaming.
+        path: The percent-decoded path parameters.
+        body: An instance of the route's `body` type, or None.
+        query: An instance of the route's `query` type, or None.
+        scope: The scope of the caller's token.
     """
 
     request: Request
@@ -72,23 +71,21 @@ Handler = Callable[[Call], Awaitable[Any]]
 
 
 class Route(Struct, frozen=True, kw_only=True):
-    """One row of the table.
+    """One API endpoint.
 
     Attributes:
-        method: GET, POST, PUT or DELETE.
-        path: with its parameters: ``/v1/jobs/{namespace}/{name}``.
-        handler: see the module.
-        summary: one line for people.
-        body: msgspec type of the JSON body; None = no body is read.
-        schemas: returns extra OpenAPI components that `body` refers to.
-        query: struct of query parameters, each scalar and with a default or required; None = none are allowed.
-        returns: msgspec type of the answer; None with `media` other than JSON.
-        errors: classes whose codes the description lists.
-        scope: what a token needs; PUBLIC needs none.
-        status: of success.
-        media: content type of a bytes, text or stream answer.
-        stream: holds its connection open; counted against `streams_max` instead of `requests_max`.
-        body_bytes_max: overrides the application's bound.
+        path: A template such as ``/v1/jobs/{namespace}/{name}``.
+        summary: One line for the OpenAPI document.
+        body: The msgspec type of the JSON body; None if no body is read.
+        schemas: Returns extra OpenAPI components that `body` refers to.
+        query: A struct of scalar query parameters; None allows no parameters.
+        returns: The msgspec type of the response; None if `media` is not JSON.
+        errors: Errors to list in the OpenAPI document.
+        scope: The required token scope; PUBLIC needs no token.
+        status: The HTTP status on success.
+        media: The content type of a bytes, text or streamed response.
+        stream: The response is streamed, and counts against `streams_max` instead of `requests_max`.
+        body_bytes_max: Overrides the API's body size limit.
     """
 
     method: str
@@ -108,20 +105,16 @@ class Route(Struct, frozen=True, kw_only=True):
 
 
 class Api:
-    """Serves exactly the routes of a table, and ``GET /openapi.json``; satisfies `cluster.network.Application`.
+    """Serves a route table and ``GET /openapi.json``; implements `Application`.
 
     Args:
-        routes: the table.
-        title: of the description.
-        version: of the description.
-        authority: knows the tokens.
-        leader: who leads, for problem documents.
-        statuses: HTTP status by error code, for codes of packages above.
-        limits: bounds.
-        observe: called after each request with method and route path ("" = none that is known), status and seconds.
-
-    Attributes:
-        limits, authority, statuses: as given, statuses with those of `cluster.problems`.
+        title: The title in the OpenAPI document.
+        version: The version in the OpenAPI document.
+        authority: Checks tokens.
+        leader: Returns the current leader, for problem documents.
+        statuses: HTTP statuses for additional error codes.
+        observe: Called after each request with method, route path, status and duration in seconds. An unknown method or
+            path is passed as "".
     """
 
     def __init__(
@@ -147,16 +140,20 @@ class Api:
         self._description: bytes | None = None
         self._describe = partial(describe, routes, title=title, version=version, statuses=self.statuses)
         described = Route(
-            method="GET", path="/openapi.json", handler=self._openapi, summary="This description.", scope=Scope.PUBLIC
+            method="GET",
+            path="/openapi.json",
+            handler=self._openapi,
+            summary="Get this OpenAPI document.",
+            scope=Scope.PUBLIC,
         )
         self._paths: Paths[Bound] = Paths()
         for route in (*routes, described):
             self._paths.add(route.path, route.method, Bound(route))
             if route.method == "GET" and not route.stream:
-                self._paths.add(route.path, "HEAD", Bound(route))  # the connection leaves the body out
+                self._paths.add(route.path, "HEAD", Bound(route))  # aiohttp omits the body
 
     async def answer(self, request: Request) -> Answer | None:
-        """Answer one request, whatever goes wrong; None when a stream went out."""
+        """Handle one request. Return None if the response was streamed."""
         found = self._paths.find(request.path)
         if self._observe is None:
             return await self._guarded(request, found)
@@ -164,12 +161,12 @@ class Api:
         started = clock()
         answer = await self._guarded(request, found)
         path = found.path if found is not None else ""
-        method = request.method if request.method in HTTPMethod.__members__ else ""  # counted apart, for good
+        method = request.method if request.method in HTTPMethod.__members__ else ""  # keeps the metric's labels bounded
         self._observe(method, path, answer.status if answer is not None else 200, clock() - started)
         return answer
 
     async def _guarded(self, request: Request, found: Found[Bound] | None) -> Answer | None:
-        """Every exception becomes a problem document."""
+        """Dispatch a request, turning exceptions into problem documents."""
         try:
             bound, parameters = _bound(request, found)
             route = bound.route
@@ -194,20 +191,20 @@ class Api:
         except Exception:
             self._log.exception("a handler failed unexpectedly", method=request.method, path=request.path[:200])
             failure = SkerryError(
-                "an unexpected error in this replica",
-                hint="see its log; a change may have taken effect: ask again with the same request id",
+                "unexpected error in this replica",
+                hint="see its log; the change may have taken effect, so retry with the same request id",
             )
             return problem_answer(msgspec.structs.replace(self._problem(failure), outcome="unknown"))
 
     def _enter(self, stream: bool) -> None:
-        """Take the place of one of the calls, or streams, that are handled at once."""
+        """Take a request or stream slot; raises TooManyRequests."""
         if stream:
             if self._streams >= self.limits.streams_max:
-                raise TooManyRequests("too many streams are open here", hint="close some, or ask another replica")
+                raise TooManyRequests("too many open streams", hint="close some, or use another replica")
             self._streams += 1
         else:
             if self._requests >= self.limits.requests_max:
-                raise TooManyRequests("too many calls are in progress here", hint="retry a little later")
+                raise TooManyRequests("too many requests in progress", hint="retry later")
             self._requests += 1
 
     def _leave(self, stream: bool) -> None:
@@ -217,14 +214,12 @@ class Api:
             self._requests -= 1
 
     def _body(self, route: Route, request: Request) -> bytes | None:
-        """The body, if it is allowed and all of it is here."""
+        """Validate the body's type and size. Return the body if it has fully arrived."""
         media = request.header("Content-Type")
         if media != JSON:
             media = media.partition(";")[0].strip().lower()
         if media != JSON:
-            what = (
-                f"the body is sent as {media[:100]!r}" if media else "this call takes a body, and no Content-Type came"
-            )
+            what = f"the body is sent as {media[:100]!r}" if media else "the Content-Type header is missing"
             raise UnsupportedMediaType(what, hint=f"send JSON with Content-Type: {JSON}")
         if coding := request.header("Content-Encoding"):
             raise UnsupportedMediaType(f"the body is sent as {coding[:100]!r}", hint="send it without Content-Encoding")
@@ -237,7 +232,7 @@ class Api:
         return data
 
     async def _arriving(self, route: Route, request: Request) -> bytes:
-        """The body as it comes, no more than a piece past its bound."""
+        """Read the body, enforcing the size limit and the timeout."""
         data, bytes_max = bytearray(), route.body_bytes_max or self.limits.body_bytes_max
         try:
             async with asyncio.timeout(self.limits.body_timeout_s):
@@ -247,7 +242,7 @@ class Api:
                         raise _too_large(bytes_max)
         except TimeoutError:
             raise RequestTimeout(
-                f"the body did not arrive within {self.limits.body_timeout_s:g} s", hint="send it at once"
+                f"the body did not arrive within {self.limits.body_timeout_s:g} s", hint="send the body without delay"
             ) from None
         return bytes(data)
 
@@ -261,7 +256,7 @@ class Api:
 
 
 class Bound:
-    """A route with what it needs at each call."""
+    """A route with its prebuilt body decoder."""
 
     def __init__(self, route: Route) -> None:
         self.route = route
@@ -269,18 +264,20 @@ class Bound:
 
 
 def _bound(request: Request, found: Found[Bound] | None) -> tuple[Bound, dict[str, str]]:
-    """The route that is asked for, and its parameters."""
+    """Return the route for the request's method, and the path parameters."""
     if found is None:
-        raise NotFound(f"nothing is at {unquote(request.path)[:200]}", hint=_PATHS_HINT)
+        raise NotFound(f"path not found: {unquote(request.path)[:200]}", hint=_PATHS_HINT)
     bound = found.by_method.get(request.method)
     if bound is None:
         allowed = ", ".join(sorted(found.by_method))
-        raise MethodNotAllowed(f"{request.method} is not for {unquote(request.path)[:200]}", hint=f"use {allowed}")
+        raise MethodNotAllowed(
+            f"{request.method} is not allowed for {unquote(request.path)[:200]}", hint=f"use {allowed}"
+        )
     return bound, found.parameters
 
 
 def _too_large(bytes_max: int) -> BodyTooLarge:
-    return BodyTooLarge(f"the body has over {bytes_max} bytes", hint="send less", bytes_max=bytes_max)
+    return BodyTooLarge(f"the body exceeds {bytes_max} bytes", hint="send a smaller body", bytes_max=bytes_max)
 
 
 def _decode(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
@@ -296,7 +293,7 @@ def _decode(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
 
 
 def _query(request: Request, query: type[Struct] | None) -> Any:
-    """Query parameters as the route's struct; unknown and repeated ones are refused."""
+    """Decode the query parameters into the route's struct, rejecting unknown and repeated ones."""
     if query is None and not request.query:
         return None
     given: dict[str, str] = {}
@@ -307,7 +304,7 @@ def _query(request: Request, query: type[Struct] | None) -> Any:
     known = query.__struct_encode_fields__ if query is not None else ()
     for name in given:
         if name not in known:
-            hint = f"known here: {', '.join(sorted(known)) or 'none'}"
+            hint = f"valid parameters: {', '.join(sorted(known)) or 'none'}"
             raise BadRequest(f"unknown query parameter {name[:64]!r}", hint=hint, path=f"?{name[:64]}")
     if query is None:
         return None
@@ -325,3 +322,108 @@ def _answer(route: Route, result: Any) -> Answer:
     if isinstance(result, str):
         return Answer(route.status, result.encode(), f"{route.media}; charset=utf-8")
     return Answer(route.status, result if isinstance(result, bytes) else msgspec.json.encode(result), route.media)
+
+
+# --- OpenAPI ---
+
+_COMPONENTS = "#/components/schemas/"
+_PARAMETER = re.compile(r"{(\w+)(?::[^}]*)?}")
+
+
+def describe(routes: Sequence[Route], *, title: str, version: str, statuses: Mapping[str, int]) -> dict[str, Any]:
+    """Build the OpenAPI 3.1 document for a route table."""
+    types = _types(routes)
+    schemas, components = msgspec.json.schema_components(types, ref_template=_COMPONENTS + "{name}")
+    of = dict(zip(map(id, types), schemas, strict=True))
+    queries = {
+        id(route.query): of[id(route.query)]["$ref"].removeprefix(_COMPONENTS) for route in routes if route.query
+    }
+    of |= {query: components[name]["properties"] for query, name in queries.items()}
+    paths: dict[str, Any] = {}
+    for route in routes:
+        components |= route.schemas() if route.schemas else {}
+        paths.setdefault(_template(route.path), {})[route.method.lower()] = _operation(route, of, statuses)
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": title, "version": version},
+        "paths": paths,
+        "components": {
+            "schemas": {name: schema for name, schema in components.items() if name not in queries.values()},
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+        "security": [{"token": []}],
+    }
+
+
+def _types(routes: Sequence[Route]) -> list[Any]:
+    types: list[Any] = [Problem]
+    for route in routes:
+        types += [kind for kind in (route.body, route.returns, route.query) if kind is not None]
+    return list({id(kind): kind for kind in types}.values())
+
+
+def _operation(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, int]) -> dict[str, Any]:
+    operation: dict[str, Any] = {
+        "operationId": _operation_id(route),
+        "summary": route.summary,
+        "parameters": _path_parameters(route) + _query_parameters(route, schemas),
+        "responses": _responses(route, schemas, statuses),
+    }
+    if route.scope is Scope.PUBLIC:
+        operation["security"] = []
+    if route.body is not None:
+        content = {"application/json": {"schema": schemas[id(route.body)]}}
+        operation["requestBody"] = {"required": True, "content": content}
+    return operation
+
+
+def _operation_id(route: Route) -> str:
+    words = [word for word in re.split(r"[^A-Za-z0-9]+", _template(route.path)) if word]
+    return "_".join([route.method.lower(), *words])
+
+
+def _template(path: str) -> str:
+    return _PARAMETER.sub(r"{\1}", path)
+
+
+def _path_parameters(route: Route) -> list[dict[str, Any]]:
+    schema = {"type": "string", "minLength": 1}
+    names = _PARAMETER.findall(route.path)
+    return [{"name": name, "in": "path", "required": True, "schema": schema} for name in names]
+
+
+def _query_parameters(route: Route, schemas: Mapping[int, Any]) -> list[dict[str, Any]]:
+    if route.query is None:
+        return []
+    of = schemas[id(route.query)]
+    return [
+        {"name": field.encode_name, "in": "query", "required": field.required, "schema": of[field.encode_name]}
+        for field in msgspec.structs.fields(route.query)
+    ]
+
+
+def _responses(route: Route, schemas: Mapping[int, Any], statuses: Mapping[str, int]) -> dict[str, Any]:
+    schema = {} if route.returns is None else {"schema": schemas[id(route.returns)]}
+    content: dict[str, Any] = {route.media: schema}
+    responses: dict[str, Any] = {str(route.status): {"description": "Success.", "content": content}}
+    codes: dict[int, list[str]] = {}
+    for error in _errors(route):
+        codes.setdefault(statuses.get(error.code, 503 if error.retryable else 400), []).append(error.code)
+    for status, names in sorted(codes.items()):
+        responses[str(status)] = {
+            "description": ", ".join(sorted(set(names))),
+            "content": {PROBLEM_TYPE: {"schema": schemas[id(Problem)]}},
+        }
+    return responses
+
+
+def _errors(route: Route) -> list[type[SkerryError]]:
+    """Return the route's declared errors plus those that the server itself can raise."""
+    errors: list[type[SkerryError]] = [*route.errors, BadRequest, SkerryError, TooManyRequests]
+    if route.scope is not Scope.PUBLIC:
+        errors += [Unauthorized, Forbidden]
+    if route.body is not None:
+        errors += [BodyTooLarge, UnsupportedMediaType, RequestTimeout]
+    if _PARAMETER.search(route.path):
+        errors.append(NotFound)
+    return errors

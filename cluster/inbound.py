@@ -1,8 +1,4 @@
-"""The incoming half of links: letting dialers in, decoding what they send, cutting silent ones.
-
-Owns: the upgrade handler, the registry of accepted links, refusals.
-Must not know: the outgoing side, or what any item means; items go to one callback.
-"""
+"""Inbound links: accept handshakes from peers, decode their frames and close silent connections."""
 
 from __future__ import annotations
 
@@ -41,19 +37,17 @@ from raft.errors import ProtocolViolation
 from raft.protocols import Clock
 
 LIVE_NS = 1_500_000_000
-"""A link that carried something this recently belongs to a live process (dialers ping every 250 ms)."""
+"""A link that was active this recently belongs to a live process (dialers ping every 250 ms by default)."""
 SILENT_NS = 10_000_000_000
-"""A link that carried nothing for this long is cut."""
+"""A link that is silent for this long is closed."""
 LINKS_PER_PEER_MAX = 64
 REFUSALS_LOGGED_NS = 5_000_000_000
 CLOSE_S = 0.2
-_ONLY_REPLICAS = "only replicas of Skerry dial this path"
-
-OnItem = Callable[["Inbound", Item, int], None]
+_ONLY_REPLICAS = "this path is only for Skerry replicas"
 
 
 class Inbound:
-    """One accepted link of a peer."""
+    """One accepted link from a peer."""
 
     __slots__ = ("channel", "heard_ns", "incarnation", "peer", "received_bytes", "store_id", "understands")
 
@@ -67,20 +61,23 @@ class Inbound:
         self.received_bytes = 0
 
     def cut(self) -> None:
-        """End the connection now, whatever is in its buffers."""
+        """Abort the connection, discarding buffered data."""
         self.channel.cut()
+
+
+OnItem = Callable[[Inbound, Item, int], None]
 
 
 class Gate:
     """Accepts links at ``/v1/links``.
 
     Args:
-        identity: who this process is at this moment.
-        peers: ids of the replicas that are known now.
-        token: the link token.
-        met: told who dialled and where it says that it listens, before anything of it arrives.
-        on_item: called for every decoded item with its link and its size in bytes.
-        on_silent: called when the last link of a peer has ended.
+        identity: Returns the local replica's current identity.
+        peers: A live view of the known replica IDs.
+        token: The link token.
+        on_hello: Called with a peer's ID and advertised address, before any of its items.
+        on_item: Called with the link, the decoded item and its size in bytes.
+        on_silent: Called when the last link from a peer has closed.
     """
 
     def __init__(
@@ -110,24 +107,24 @@ class Gate:
         self._closing = False
 
     def heard_ns(self, peer: str) -> int | None:
-        """When the newest link of `peer` last carried a frame; None without a link."""
+        """Return when a frame last arrived from `peer`, or None if it has no link."""
         return max((link.heard_ns for link in self._links.get(peer, ())), default=None)
 
     def count(self, peer: str) -> int:
-        """Open links of `peer`."""
+        """Return the number of open links from `peer`."""
         return len(self._links.get(peer, ()))
 
     def understands(self, peer: str) -> int | None:
-        """What the newest link's hello said that `peer` understands; None without a link."""
+        """Return the command version that `peer` advertised on its newest link, or None if it has no link."""
         links = self._links.get(peer)
         return links[-1].understands if links else None
 
     def received_bytes(self, peer: str) -> int:
-        """Frame bytes over the open links of `peer`."""
+        """Return the bytes received on the open links from `peer`."""
         return sum(link.received_bytes for link in self._links.get(peer, ()))
 
     async def handle(self, knock: Knock) -> Answer | None:
-        """The upgrade: judge the hello, then take frames until the link ends."""
+        """Validate the handshake, then receive frames until the link closes."""
         try:
             hello = decode_hello(knock.header(HELLO_HEADER))
         except ProtocolViolation as error:
@@ -139,7 +136,7 @@ class Gate:
             channel = await knock.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
         except NotAnUpgrade as error:
             return self._refuse(hello.node, Refusal(BAD_HELLO, str(error), _ONLY_REPLICAS), knock)
-        except ConnectionError:  # the dialer gave this attempt up meanwhile
+        except ConnectionError:  # the dialer abandoned this attempt
             return Answer(400)
         link = Inbound(hello, channel, self._clock.now_ns())
         self._met(hello.node, hello.address)
@@ -154,21 +151,21 @@ class Gate:
         return None
 
     def sweep(self) -> None:
-        """Cut links that carried nothing for long, and those of replaced stores; call about once a second."""
+        """Close links that are silent or belong to a replaced store. Call this about once a second."""
         now_ns, retired = self._clock.now_ns(), self._identity().retired
         for links in list(self._links.values()):
             for link in tuple(links):
                 if now_ns - link.heard_ns > SILENT_NS:
-                    self._log.info("cutting a silent link", peer=link.peer)
+                    self._log.info("closing a silent link", peer=link.peer)
                     link.cut()
                 elif link.store_id in retired:
                     self._log.info(
-                        "cutting the link of a store that was removed or replaced", peer=link.peer, code=RETIRED_STORE
+                        "closing the link of a removed or replaced store", peer=link.peer, code=RETIRED_STORE
                     )
                     link.cut()
 
     def close(self) -> None:
-        """Refuse new links and cut all."""
+        """Close all links and reject new ones."""
         self._closing = True
         for links in list(self._links.values()):
             for link in tuple(links):
@@ -177,9 +174,11 @@ class Gate:
     def _judge(self, hello: Hello, knock: Knock) -> Refusal | None:
         given = bearer(knock.header("Authorization"))
         if not tokens_equal(given or "", self._token):
-            return Refusal(BAD_TOKEN, f"{hello.node} sent a wrong or no link token", "give all the same link token")
+            return Refusal(
+                BAD_TOKEN, f"{hello.node} sent a wrong or no link token", "use the same link token everywhere"
+            )
         if self._closing:
-            return Refusal(STOPPING, f"{self._identity().node} is stopping", "nothing: it is dialled again")
+            return Refusal(STOPPING, f"{self._identity().node} is stopping", "no action needed: the peer reconnects")
         links = self._links.get(hello.node, ())
         if len(links) >= LINKS_PER_PEER_MAX:
             return Refusal(TOO_MANY_LINKS, f"{hello.node} has {len(links)} links open", "retry")
@@ -220,11 +219,11 @@ class Gate:
         await channel.send_bytes(encode_welcome(welcome))
 
     def _enter(self, link: Inbound) -> None:
-        """Several links of one process may be open: its dialer closes the older ones itself, once the new one works."""
+        """Register a link. One process may have several: it closes the older ones once the new one works."""
         links = self._links.setdefault(link.peer, [])
         for other in tuple(links):
             if other.incarnation != link.incarnation:
-                other.cut()  # its process is gone: `judge` found no life in it
+                other.cut()  # `check_hello` has established that its process is dead
         links.append(link)
 
     def _leave(self, link: Inbound) -> None:
@@ -244,7 +243,7 @@ class Gate:
             link.cut()
 
     def _take_frame(self, link: Inbound, data: bytes) -> None:
-        """Decode a frame and hand on its items; raises ProtocolViolation."""
+        """Decode a frame and dispatch its items; raises ProtocolViolation."""
         link.heard_ns = self._clock.now_ns()
         link.received_bytes += len(data)
         frame = decode_frame(data)
@@ -253,5 +252,5 @@ class Gate:
             self._on_item(link, decode_item(raw), len(raw))
 
     def _violation(self, link: Inbound, why: str) -> None:
-        self._log.error("link cut: the peer broke the protocol", peer=link.peer, why=why[:300])
+        self._log.error("link closed: protocol violation by the peer", peer=link.peer, why=why[:300])
         self._tracer.emit("conn", peer=link.peer, what="closed", why="protocol-violation")

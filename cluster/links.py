@@ -1,16 +1,11 @@
-"""The outgoing half of a link: dialling one peer, keeping the link proven, writing frames.
+"""Outbound links: dial a peer, check the connection with pings, and batch queued items into frames.
 
-Owns: when to dial, when a link counts as dead, and how waiting items become frames.
-Must not know: what consensus messages mean, who asked for a request, or the inbound side.
-
-Rules, each with its reason:
-- The dial attempt that succeeds replaces the old link; a link without proof is *not* closed first. In a
-  one-way cut the old link may still carry its direction although no proof can come back, and a
-  new one could not be made.
-- A new attempt starts every 150 ms or so even while earlier ones hang: a partition that swallows bytes leaves
-  attempts hanging, and after it heals the next one must not wait for their time-outs.
-- Pings travel on this link, pongs on the reverse one; a ping that is due soon goes with whatever is sent. No proof
-  for `SUSPECT_NS`: dial another. A write stuck for `STUCK_NS`: cut this one.
+- A suspect connection stays open until a new one replaces it. In a one-way partition it may still deliver although no
+  pong returns, and a new handshake would fail.
+- A dial starts about every 150 ms, even while earlier ones hang, so that recovery from a partition does not wait for
+  their timeouts.
+- Pings travel on this link and pongs on the reverse link. No pong for `SUSPECT_NS` starts a new dial. A write that
+  blocks for `STUCK_NS` aborts the connection.
 """
 
 from __future__ import annotations
@@ -25,6 +20,7 @@ from cluster.framing import (
     DUPLICATE_STORE,
     REFUSED_HEADER,
     STOPPING,
+    Call,
     Consensus,
     Ping,
     Pong,
@@ -33,7 +29,7 @@ from cluster.framing import (
     encode_item,
 )
 from cluster.network import BROKEN, GOING_AWAY, NORMAL, Channel, ChannelClosed, DialFailed, DialRefused
-from cluster.outbox import Call, Outbox
+from cluster.outbox import Outbox
 from cluster.wire_trace import WireTrace
 from raft.errors import ProtocolViolation
 from raft.messages import Message
@@ -41,7 +37,7 @@ from raft.messages import Message
 PING_NS_DEFAULT = 250_000_000
 SUSPECT_NS = 1_000_000_000
 SUSPECT_PINGS = 2.5
-"""A link without proof for `SUSPECT_NS`, or this many pings if that is longer, is suspect."""
+"""A link is suspect after `SUSPECT_NS` without a pong, or after this many ping intervals if that is longer."""
 UNPROVEN_NS = 3_000_000_000
 STUCK_NS = 2_000_000_000
 ATTEMPTS_MAX = 16
@@ -49,7 +45,7 @@ ATTEMPT_DEADLINE_S = 5.0
 DELAY_FIRST_MS, DELAY_MAX_MS, DELAY_REFUSED_MS = 25, 150, 500
 CALL_BATCH_BYTES = 256 << 10
 DRIFT_NS = 1_000_000
-"""By so much two clocks may part from ping to ping."""
+"""The maximum drift between two clocks from one ping to the next."""
 
 
 class Session:
@@ -64,22 +60,22 @@ class Session:
         self.opened_ns = now_ns
         self.proven_ns = now_ns
         self.ahead_ns: int | None = None
-        """By how much the peer's clock is ahead of ours, at least; None = not told yet."""
+        """A lower bound on how far the peer's clock is ahead of ours; None until the first pong."""
         self.writing_since_ns = 0
         self.tasks: list[asyncio.Task[None]] = []
 
 
 class PeerLink:
-    """Everything this process sends to one peer.
+    """The outbound link to one peer, with its send queues and reconnect loop.
 
     Args:
-        context: identity, token, clock, dice, tracer and client of this process.
-        peer: replica id.
-        address: ``host:port`` of its link port.
-        on_lost: called with the reason when calls already sent can no longer be trusted to be answered.
-        on_absent: called with every attempt that finds nobody at the peer's port.
+        peer: The replica ID.
+        address: The ``host:port`` of the peer's link port.
+        on_lost: Called with (peer, reason) when responses to sent requests can no longer be expected.
+        on_absent: Called whenever a dial finds no process listening on the peer's port.
 
-    `absent`: without a link, and so it was at the last attempt.
+    Attributes:
+        absent: The link is down, and the last dial found no process listening.
     """
 
     def __init__(
@@ -99,7 +95,7 @@ class PeerLink:
         self.sent_bytes = 0
         self.sent_messages = 0
         self.rtt_ns = 0
-        self.why_down = "not dialled yet"
+        self.why_down = "not dialed yet"
         self.absent = False
         self._context = context
         self._suspect_ns = max(SUSPECT_NS, int(SUSPECT_PINGS * context.ping_ns))
@@ -118,10 +114,10 @@ class PeerLink:
         self._up_waiters: set[asyncio.Future[None]] = set()
         self._group: asyncio.TaskGroup | None = None
 
-    # ---- what others call -------------------------------------------------------------
+    # ---- public interface ----
 
     def send(self, message: Message) -> None:
-        """Queue a consensus message, or drop it: without a link it would be stale when one is up."""
+        """Queue a Raft message. Drop it if the link is down, since it would be stale after a reconnect."""
         if self.session is None:
             self.trace.drop(message, "down")
         elif self.outbox.put_consensus(message):
@@ -130,23 +126,23 @@ class PeerLink:
             self.trace.drop(message, "full")
 
     def send_call(self, call: Call) -> bool:
-        """Queue a request or answer; False = too many wait already."""
+        """Queue a request or response; return False if the queue is full."""
         accepted = self.outbox.put_call(call)
         self._wake_writer()
         return accepted
 
     def send_pong(self, pong: Pong) -> None:
-        """Queue proof of the peer's own link; it goes with what else this turn of the loop has to say."""
+        """Queue a pong. It shares a frame with anything else sent in this event loop iteration."""
         if self.session is not None:
             self.outbox.control.append(pong)
             asyncio.get_running_loop().call_soon(self._wake_writer)
 
     def proven(self, pong: Pong) -> None:
-        """Proof for a ping of ours arrived."""
+        """Record a pong: the link is alive, and the peer's clock offset can be updated."""
         session = self.session
         if session is not None and session.number == pong.link:
             session.proven_ns = self._context.clock.now_ns()
-            if pong.at_ns:  # one that was held up says too little, until the next
+            if pong.at_ns:  # a delayed pong underestimates the offset, so keep the best recent estimate
                 ahead_ns = pong.at_ns - session.proven_ns
                 known_ns = session.ahead_ns
                 session.ahead_ns = ahead_ns if known_ns is None else max(ahead_ns, known_ns - DRIFT_NS)
@@ -155,22 +151,22 @@ class PeerLink:
                 self.rtt_ns = session.proven_ns - self._ping_sent_ns
 
     def peer_ns(self, after_s: float) -> int:
-        """What the peer's clock says in so many seconds, or a little earlier: by as long as its last pong took.
+        """Estimate the peer's clock `after_s` seconds from now; 0 if unknown.
 
-        An answer takes that long, too.  0 = not known.
+        The estimate is early by a pong's travel time, which is also what a response needs to get back.
         """
         if self.session is None or self.session.ahead_ns is None:
             return 0
         return max(1, self._context.clock.now_ns() + self.session.ahead_ns + int(after_s * 1e9))
 
     def moved(self, address: str) -> None:
-        """The peer is reached elsewhere from the next attempt on."""
+        """Use a new address from the next dial on."""
         if address != self.address:
             self.address = address
             self._log = self._log.bind(address=address)
 
     async def wait_up(self, timeout_s: float) -> bool:
-        """Whether the link is up within `timeout_s`."""
+        """Wait up to `timeout_s` for the link to come up, and return whether it did."""
         if self.session is not None:
             return True
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -185,7 +181,7 @@ class PeerLink:
         return True
 
     async def run(self) -> None:
-        """Dial and keep the link until cancelled."""
+        """Keep the link connected until cancelled."""
         try:
             async with asyncio.TaskGroup() as self._group:
                 while True:
@@ -195,10 +191,10 @@ class PeerLink:
                 self.session = None
                 await session.channel.hang_up()
 
-    # ---- keeping it -------------------------------------------------------------------
+    # ---- health checks ----
 
     def _tend(self) -> float:
-        """Look after the link once; returns seconds until the next look."""
+        """Check the link, dialing or pinging as needed. Return the seconds until the next check."""
         session, now_ns = self.session, self._context.clock.now_ns()
         if session is None:
             self._start_attempt()
@@ -209,8 +205,8 @@ class PeerLink:
         silence_ns = now_ns - session.proven_ns
         if silence_ns > UNPROVEN_NS and not self._unproven_reported:
             self._unproven_reported = True
-            self._on_lost(self.peer, "no proof of life for 3 s")
-        # A fresh link without any pong has proved itself by its welcome: then the reverse link is to blame.
+            self._on_lost(self.peer, "no pong for 3 s")
+        # A new connection without any pong has just completed a handshake, so the reverse link is the likely culprit.
         suspect = silence_ns > (self._suspect_ns if session.proven_ns > session.opened_ns else UNPROVEN_NS)
         if suspect:
             self._start_attempt()
@@ -227,16 +223,16 @@ class PeerLink:
         self.outbox.control.append(Ping(session.number, self._pings))
 
     def _delay_s(self) -> float:
-        """Jittered pause before the next attempt: at most about 190 ms, 625 ms after a refusal by code."""
+        """Return the jittered delay before the next dial: at most 190 ms, or 625 ms after a rejected handshake."""
         base_ms = min(DELAY_MAX_MS, DELAY_FIRST_MS << min(self._failures, 8))
         if self._refused and self._refused != DUPLICATE_STORE:
             base_ms = DELAY_REFUSED_MS
         return base_ms * (75 + self._context.dice.below(51)) / 100_000
 
-    # ---- dialling ---------------------------------------------------------------------
+    # ---- dialing ----
 
     def _start_attempt(self) -> None:
-        assert self._group is not None, "dialling before run()"
+        assert self._group is not None, "dialing before run()"
         self._attempts = [attempt for attempt in self._attempts if not attempt.done()]
         while len(self._attempts) >= ATTEMPTS_MAX:
             self._attempts.pop(0).cancel()
@@ -261,7 +257,7 @@ class PeerLink:
             self._adopt(channel, welcome)
 
     def _adopt(self, channel: Channel, welcome: Welcome) -> None:
-        """A new link replaces the old one; what is queued goes out on the new one."""
+        """Replace the current connection with a new one, keeping the queued items."""
         assert self._group is not None, "adopting before run()"
         old, self._sessions = self.session, self._sessions + 1
         session = Session(channel, self._sessions, welcome, self._context.clock.now_ns())
@@ -291,7 +287,7 @@ class PeerLink:
     def _note_refused(self, error: DialRefused) -> None:
         code = error.header(REFUSED_HEADER) or f"http-{error.status}"
         if code not in (self._refused, STOPPING):
-            hint = f"the log of {self.peer} says why, and what to do"
+            hint = f"the log of {self.peer} has the reason and a hint"
             self._log.error("link refused by the peer", code=code, status=error.status, hint=hint)
         self._refused = code
         self._note_failure(code)
@@ -306,10 +302,10 @@ class PeerLink:
             if absent:
                 self._on_absent(self.peer)
 
-    # ---- one session ------------------------------------------------------------------
+    # ---- established connection ----
 
     async def _write(self, session: Session) -> None:
-        """Turn what waits into frames; everything sent within one turn of the loop shares one."""
+        """Write queued items as frames. Items queued in one event loop iteration share a frame."""
         loop, clock, outbox = asyncio.get_running_loop(), self._context.clock, self.outbox
         try:
             while self.session is session:
@@ -326,7 +322,7 @@ class PeerLink:
             self._lost(session, error.reason if isinstance(error, ChannelClosed) else str(error))
 
     def _next_frame(self, session: Session, now_ns: int) -> bytes:
-        """Up to a megabyte of waiting items, control first; a ping that is due soon goes along."""
+        """Build a frame from the queues, control items first. Include a ping if one is almost due."""
         outbox, trace = self.outbox, self.trace
         if self._ping_due_ns - now_ns <= self._context.ping_ns // 4:
             self._ping(session, now_ns)
@@ -354,7 +350,7 @@ class PeerLink:
         return encode_frame(lc, hlc, items)
 
     async def _watch(self, session: Session) -> None:
-        """Notice the end of the connection; the peer never sends data on our link."""
+        """Wait for the connection to close. The peer never sends data on it."""
         try:
             await session.channel.receive()
             why = "protocol-violation"
@@ -397,7 +393,7 @@ class PeerLink:
 
 
 def _words(ended: ChannelClosed) -> str:
-    """Why a channel ended, in short; "closed" when that was in order, or nobody knows better."""
+    """Describe why a channel closed; "closed" for a normal or unexplained closure."""
     if ended.code in (NORMAL, GOING_AWAY):
         return "closed"
     if ended.code == BROKEN:

@@ -1,13 +1,10 @@
-"""The log for people: structlog to standard error, console or JSON.
-
-Owns: format, level and what never appears in it.  Must not know: the trace.
-"""
+"""Configure structlog: console or JSON output on standard error, with secrets redacted."""
 
 from __future__ import annotations
 
 import logging
 import sys
-from typing import Any, TextIO
+from typing import Any, Protocol, TextIO
 
 import structlog
 
@@ -15,14 +12,30 @@ LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 _SECRETS = ("token", "authorization", "password", "secret", "cookie")
 
 
+class Logger(Protocol):
+    """The subset of a structlog logger that components depend on."""
+
+    def info(self, event: str, **fields: Any) -> Any:
+        """Log at info level."""
+        ...
+
+    def warning(self, event: str, **fields: Any) -> Any:
+        """Log at warning level."""
+        ...
+
+    def error(self, event: str, **fields: Any) -> Any:
+        """Log at error level."""
+        ...
+
+
 def configure(*, level: str = "info", form: str = "console", node: str = "", stream: TextIO | None = None) -> None:
-    """Set up logging for this process, once, before anything is logged.
+    """Set up logging for this process. Call it once, before anything is logged.
 
     Args:
-        level: least severe shown: debug, info, warning, error.
-        form: ``console`` for people, ``json`` for machines.
-        node: bound to every line.
-        stream: standard error unless given; standard output belongs to results.
+        level: The minimum level: debug, info, warning or error.
+        form: ``console`` or ``json``.
+        node: A node ID to add to every line.
+        stream: Defaults to standard error; standard output is reserved for results.
     """
     target = stream or sys.stderr
     processors: list[Any] = [
@@ -52,7 +65,7 @@ def configure(*, level: str = "info", form: str = "console", node: str = "", str
 
 
 def _configure_standard_library(target: TextIO) -> None:
-    """Warnings of asyncio and aiohttp go to the same place."""
+    """Send warnings from asyncio and aiohttp to the same stream."""
     root = logging.getLogger()
     for handler in list(root.handlers):
         root.removeHandler(handler)
@@ -60,12 +73,12 @@ def _configure_standard_library(target: TextIO) -> None:
     handler.setFormatter(logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s"))
     root.addHandler(handler)
     root.setLevel(logging.WARNING)
-    # A request line that is not HTTP is the sender's fault, answered 400 and worth no traceback here.
+    # A malformed request is the client's fault. It gets a 400 and needs no traceback.
     logging.getLogger("aiohttp.server").setLevel(logging.CRITICAL)
 
 
 def _redact(logger: Any, method: str, event: Any) -> Any:
-    """Replace the value of every key that names a secret."""
+    """Mask the value of every key whose name suggests a secret."""
     for key in event:
         if any(word in key.lower() for word in _SECRETS) and isinstance(event[key], str):
             event[key] = "***"

@@ -1,9 +1,6 @@
-"""Prometheus metrics of one process, in a registry of its own.
+"""The Prometheus registry of a process.
 
-Owns: names, buckets and rendering.  Must not know: what is measured.
-
-Most values are read from live state when scraped (`Metrics.read`), so counting costs nothing
-on hot paths; histograms are observed as things happen.
+Most values are read from live state at scrape time (`Metrics.read`), so they cost nothing on hot paths.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from prometheus_client.registry import Collector
 CONTENT_TYPE = "text/plain"
 LATENCY_BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 RECENT_S = 60
-"""A longest duration is shown for at least so long, and at most twice as long."""
+"""A maximum duration is reported for between one and two periods of this length."""
 
 Sample = tuple[Sequence[str], float]
 """(label values, value)."""
@@ -28,7 +25,7 @@ Sample = tuple[Sequence[str], float]
 def family(
     name: str, help_text: str, samples: Iterable[Sample], *, labels: Sequence[str] = (), counts: bool = False
 ) -> Metric:
-    """One metric as it is now, for `Metrics.read_many`; `counts` for what only grows."""
+    """Build a gauge for `Metrics.read_many`, or a counter if `counts` is set."""
     made = (CounterMetricFamily if counts else GaugeMetricFamily)(f"skerry_{name}", help_text, labels=labels)
     for label_values, value in samples:
         made.add_metric(list(label_values), value)
@@ -36,17 +33,17 @@ def family(
 
 
 class Durations:
-    """A histogram in plain numbers, for hot paths: it takes no lock, and counts many like durations at once."""
+    """A lock-free latency histogram for hot paths, which also tracks the recent maximum."""
 
     def __init__(self, buckets_s: Sequence[float] = LATENCY_BUCKETS_S) -> None:
         self._buckets_s = buckets_s
         self._counts = [0] * (len(buckets_s) + 1)
         self._total_s = 0.0
         self._longest_s: dict[float, float] = {}
-        """By period of `RECENT_S`; two at most."""
+        """The maximum in each of the last two `RECENT_S` periods."""
 
     def observe(self, took_s: float, now_s: float, count: int = 1) -> None:
-        """So many things took so long each."""
+        """Record `count` operations that took `took_s` each."""
         self._counts[bisect_left(self._buckets_s, took_s)] += count
         self._total_s += took_s * count
         period = now_s // RECENT_S
@@ -54,15 +51,15 @@ class Durations:
             self._longest_s = {period - 1: self._longest_s.get(period - 1, 0.0), period: took_s}
 
     def families(self, name: str, help_text: str, now_s: float) -> Iterator[Metric]:
-        """The histogram ``NAME_seconds`` and the gauge ``NAME_max_seconds``; the clock is that of `observe`."""
+        """Yield the histogram ``NAME_seconds`` and the gauge ``NAME_max_seconds``. Use the same clock as `observe`."""
         buckets = list(zip([*map(str, self._buckets_s), "+Inf"], accumulate(self._counts), strict=True))
         yield HistogramMetricFamily(f"skerry_{name}_seconds", help_text, buckets=buckets, sum_value=self._total_s)
         longest_s = max(self._longest_s.get(now_s // RECENT_S - back, 0.0) for back in (0, 1))
-        yield family(f"{name}_max_seconds", f"{help_text}: the longest of late", [((), longest_s)])
+        yield family(f"{name}_max_seconds", f"{help_text}: recent maximum", [((), longest_s)])
 
 
 class _Reader(Collector):
-    """Asks a function for metrics whenever the registry is scraped."""
+    """A collector that calls a function on every scrape."""
 
     def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
         self._read = read
@@ -75,23 +72,23 @@ class _Reader(Collector):
 
 
 class Metrics:
-    """The registry; every name gets the prefix ``skerry_``."""
+    """A Prometheus registry that prefixes every name with ``skerry_``."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry(auto_describe=False)
 
     def counter(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Counter:
-        """Something that only grows, counted as it happens; name without ``_total``."""
+        """Register a counter. Omit the ``_total`` suffix from `name`."""
         return Counter(f"skerry_{name}", help_text, labels, registry=self.registry)
 
     def gauge(self, name: str, help_text: str, labels: Sequence[str] = ()) -> Gauge:
-        """Something that goes up and down, set as it happens."""
+        """Register a gauge."""
         return Gauge(f"skerry_{name}", help_text, labels, registry=self.registry)
 
     def histogram(
         self, name: str, help_text: str, labels: Sequence[str] = (), buckets: Sequence[float] = LATENCY_BUCKETS_S
     ) -> Histogram:
-        """A distribution; seconds unless the name says otherwise."""
+        """Register a histogram. The default buckets are in seconds."""
         return Histogram(f"skerry_{name}", help_text, labels, buckets=buckets, registry=self.registry)
 
     def read(
@@ -103,13 +100,13 @@ class Metrics:
         labels: Sequence[str] = (),
         counts: bool = False,
     ) -> None:
-        """Values read from live state at each scrape; `counts` for what only grows."""
+        """Register a gauge that is computed on each scrape, or a counter if `counts` is set."""
         self.read_many(lambda: [family(name, help_text, read(), labels=labels, counts=counts)])
 
     def read_many(self, read: Callable[[], Iterable[Metric]]) -> None:
-        """Several metrics (`family`) that are worked out together at each scrape."""
+        """Register a function that computes several metrics on each scrape; see `family`."""
         self.registry.register(_Reader(read))
 
     def render(self) -> bytes:
-        """The exposition text, version 0.0.4."""
+        """Render all metrics in the Prometheus text format, version 0.0.4."""
         return generate_latest(self.registry)

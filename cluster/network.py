@@ -1,9 +1,6 @@
-"""What the processes of a cluster need of a network, as protocols.
+"""Network interfaces for HTTP and WebSockets, implemented by `cluster.net.tcp` and by the simulator.
 
-Owns: the seam between what is said over WebSockets and HTTP and what carries it, and the errors of that seam.
-Must not know: an implementation (`cluster.aiohttp_network` is the real one), or what anybody says.
-
-Every wait is the caller's to bound, with ``asyncio.timeout``; the methods themselves may wait for ever.
+No method has a timeout of its own. Callers set one with ``asyncio.timeout``.
 """
 
 from __future__ import annotations
@@ -15,11 +12,11 @@ from typing import Protocol
 from msgspec import Struct
 
 NORMAL, GOING_AWAY, BROKEN = 1000, 1001, 1006
-"""Codes of RFC 6455: closed in order, closed because the process ends, ended without a word."""
+"""WebSocket close codes (RFC 6455): normal closure, going away, abnormal closure."""
 
 
 class ChannelClosed(ConnectionError):
-    """A channel has ended; `code` is of RFC 6455, `reason` what the other side said."""
+    """The channel is closed; `code` is the RFC 6455 close code and `reason` the peer's close reason."""
 
     def __init__(self, code: int = BROKEN, reason: str = "") -> None:
         super().__init__(f"closed ({reason or code})")
@@ -28,9 +25,10 @@ class ChannelClosed(ConnectionError):
 
 
 class DialFailed(ConnectionError):
-    """Nobody answered as a server should; the text is short, for logs and trace.
+    """A connection could not be established.
 
-    `nobody_listens`: the machine is there and said that no process has this port.
+    Attributes:
+        connection_refused: The host is up, but no process listens on the port (ECONNREFUSED).
     """
 
     def __init__(self, why: str, *, nobody_listens: bool = False) -> None:
@@ -39,7 +37,7 @@ class DialFailed(ConnectionError):
 
 
 class DialRefused(ConnectionError):
-    """The upgrade was answered with another HTTP answer."""
+    """The server answered a WebSocket upgrade with an ordinary HTTP response."""
 
     def __init__(self, status: int, headers: Mapping[str, str]) -> None:
         super().__init__(f"HTTP {status}")
@@ -47,49 +45,49 @@ class DialRefused(ConnectionError):
         self._headers = {name.lower(): value for name, value in headers.items()}
 
     def header(self, name: str) -> str:
-        """A header of the answer; "" if it is not there."""
+        """Return a response header, or "" if it is absent."""
         return self._headers.get(name.lower(), "")
 
 
 class NotAnUpgrade(ConnectionError):
-    """The request does not ask for a WebSocket."""
+    """The request is not a WebSocket upgrade."""
 
 
 class Channel(Protocol):
-    """Either end of one WebSocket.  One task sends and one receives at a time."""
+    """Either end of a WebSocket. At most one task may send and one may receive at a time."""
 
     def try_send(self, data: bytes) -> bool:
-        """Send one message if that takes no waiting; False = it was not sent, and `send_bytes` may wait or fail."""
+        """Send one message without blocking. If this returns False, nothing was sent: use `send_bytes`."""
         ...
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send one message; waits while too much is unsent.  Raises ConnectionError."""
+        """Send one message, waiting while the send buffer is full. Raises ConnectionError."""
         ...
 
     async def receive(self) -> bytes:
-        """The next binary message.
+        """Return the next binary message.
 
         Raises:
-            ChannelClosed: there will be no more.
-            ProtocolViolation: the other side sent what no frame of ours is: text, a broken frame, one too large.
+            ChannelClosed: The channel is closed.
+            ProtocolViolation: The peer sent text, a malformed frame or an oversized frame.
         """
         ...
 
     async def close(self, reason: str = "") -> None:
-        """End in order: says so, and waits for the other side a little."""
+        """Close gracefully, waiting briefly for the peer's close frame."""
         ...
 
     def cut(self) -> None:
-        """End now, whatever waits in buffers; `hang_up` tidies up after it."""
+        """Abort the connection, discarding buffered data. Call `hang_up` afterwards to release resources."""
         ...
 
     async def hang_up(self) -> None:
-        """Cut, and release what the channel holds; never raises, and takes a second at most."""
+        """Abort the connection and release its resources. Never raises, and takes at most a second."""
         ...
 
 
 class Answer(Struct, frozen=True):
-    """A complete HTTP answer; `media` is its Content-Type."""
+    """A complete HTTP response; `media` is its Content-Type."""
 
     status: int
     body: bytes = b""
@@ -98,165 +96,165 @@ class Answer(Struct, frozen=True):
 
 
 class Outflow(Protocol):
-    """The body of an answer that is sent piece by piece."""
+    """The body of a streamed response."""
 
     async def write(self, data: bytes) -> None:
-        """Send a piece; waits while too much is unsent.  Raises ConnectionError."""
+        """Send a chunk, waiting while the send buffer is full. Raises ConnectionError."""
         ...
 
     async def end(self) -> None:
-        """It is complete.  Raises ConnectionError."""
+        """Finish the body. Raises ConnectionError."""
         ...
 
 
 class Request(Protocol):
-    """One HTTP request whose head has been read."""
+    """An HTTP request whose headers have been read."""
 
     @property
     def method(self) -> str:
-        """In upper case."""
+        """The HTTP method, in upper case."""
         ...
 
     @property
     def path(self) -> str:
-        """Percent-encoded, without the query."""
+        """The percent-encoded path, without the query."""
         ...
 
     @property
     def query(self) -> Sequence[tuple[str, str]]:
-        """Names and values in order, decoded."""
+        """The decoded query parameters, in order."""
         ...
 
     @property
     def length(self) -> int | None:
-        """Bytes of the body, if the head says so."""
+        """The Content-Length, if given."""
         ...
 
     def header(self, name: str) -> str:
-        """A header; "" if it is not there."""
+        """Return a header, or "" if it is absent."""
         ...
 
     def arrived(self) -> bytes | None:
-        """The whole body, if it is here; None = take it from `body`."""
+        """Return the whole body if it has already arrived. Otherwise return None: read it from `body`."""
         ...
 
     def body(self) -> AsyncIterator[bytes]:
-        """The body as it arrives."""
+        """Yield the body in chunks as it arrives."""
         ...
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> Outflow:
-        """Answer 200 with a body that follows piece by piece, of `length` bytes if that is known."""
+        """Start a streamed 200 response; `length` is the size of the body in bytes, if known."""
         ...
 
     def abort(self) -> None:
-        """End the connection now: whoever asked sees the answer end before its time."""
+        """Abort the connection, so that the client sees a truncated response."""
         ...
 
 
 class Application(Protocol):
-    """What answers HTTP requests."""
+    """An HTTP request handler."""
 
     async def answer(self, request: Request) -> Answer | None:
-        """Answer one request; None when it went out by `Request.begin`, an answer after that when it then failed."""
+        """Handle one request.
+
+        Return None after streaming a response with `Request.begin`. Returning a response after `begin` means that the
+        stream failed.
+        """
         ...
 
 
 class Knock(Protocol):
-    """A request to open a WebSocket, not answered yet."""
+    """A pending request to open a WebSocket."""
 
     @property
     def remote(self) -> str | None:
-        """Address of who knocks, for logs."""
+        """The client's address, for logs."""
         ...
 
     def header(self, name: str) -> str:
-        """A header of the request; "" if it is not there."""
+        """Return a request header, or "" if it is absent."""
         ...
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> Channel:
-        """Open it.  Raises NotAnUpgrade, or another ConnectionError when the dialer has given up meanwhile."""
+        """Accept the upgrade. Raises NotAnUpgrade, or another ConnectionError if the client has disconnected."""
         ...
 
 
 OnKnock = Callable[[Knock], Awaitable[Answer | None]]
-"""Answers one knock; after it accepted and served the channel to its end, what it answers does not matter."""
+"""Handles one upgrade request: returns a response to reject it, or accepts it and serves the channel until it
+closes.
+"""
 
 
 class Client(Protocol):
-    """What one process opens connections with."""
+    """Opens outgoing connections."""
 
     async def dial(
         self, address: str, path: str, *, headers: Mapping[str, str], frame_bytes_max: int, close_s: float
     ) -> Channel:
-        """Open a WebSocket at ``host:port``.
+        """Open a WebSocket to `path` at ``host:port``.
 
         Args:
-            address: whom.
-            path: of the upgrade request.
-            headers: of the upgrade request.
-            frame_bytes_max: a larger message from the other side is a violation.
-            close_s: how long an orderly end waits for the other side.
+            frame_bytes_max: Largest message to accept from the peer.
+            close_s: How long a graceful close waits for the peer.
 
         Raises:
-            DialRefused: another HTTP answer came.
-            DialFailed: no connection.
+            DialRefused: The server rejected the upgrade.
+            DialFailed: No connection could be established.
         """
         ...
 
     async def call(
         self, address: str, method: str, target: str, *, headers: Mapping[str, str], body: bytes | None = None
     ) -> Answer:
-        """Make one HTTP request at ``host:port`` and take its whole answer.
+        """Send one HTTP request to ``host:port`` and read the whole response.
 
         Args:
-            address: whom.
-            method: in upper case.
-            target: path and query, percent-encoded.
-            headers: of the request.
-            body: JSON, or None.
+            target: The percent-encoded path and query.
+            body: A JSON document, or None.
 
         Raises:
-            DialFailed: it was certainly not sent.
-            ConnectionError: nobody knows whether it arrived.
+            DialFailed: The request was definitely not sent.
+            ConnectionError: The request may have arrived.
         """
         ...
 
 
 class ListenLimits(Struct, frozen=True):
-    """Bounds of one listening port."""
+    """Limits of one listening port."""
 
     connections_max: int = 1024
     header_timeout_s: float = 10.0
-    """A connection without a complete request head is cut after this long."""
+    """A new connection must send its request headers within this time."""
     idle_timeout_s: float = 75.0
-    """A kept-alive connection between requests is cut after this long."""
+    """A keep-alive connection is closed after this long without a request."""
     line_bytes_max: int = 8190
     header_bytes_max: int = 8190
     headers_max: int = 64
 
 
 class Listening(Protocol):
-    """A port that is served."""
+    """A listening port."""
 
     @property
     def address(self) -> str:
-        """``host:port`` with the port that it became."""
+        """The bound ``host:port``, with port 0 resolved."""
         ...
 
     async def close(self) -> None:
-        """Stop listening, end every connection."""
+        """Stop listening and close all connections."""
         ...
 
 
 class Network(Protocol):
-    """The network as one process has it."""
+    """One process's access to the network."""
 
     def client(self, *, connections_max: int = 0, reuse: bool = True) -> AbstractAsyncContextManager[Client]:
-        """Outgoing connections, closed at the end of the context.
+        """Create a client whose connections are closed when the context exits.
 
         Args:
-            connections_max: open at once; 0 = as many as are asked for.
-            reuse: keep a connection whose WebSocket was refused for the next request to the same address.
+            connections_max: Limit on open connections; 0 for no limit.
+            reuse: Keep the connection after a rejected upgrade, for the next request to the same address.
         """
         ...
 
@@ -269,16 +267,14 @@ class Network(Protocol):
         api: Application | None = None,
         limits: ListenLimits | None = None,
     ) -> Listening:
-        """Serve a port; port 0 lets the machine choose.
+        """Listen on ``host:port``; port 0 picks a free port.
 
         Args:
-            address: ``host:port``.
-            key: the setting that the address comes from, for the errors.
-            sockets: who answers knocks, by path.
-            api: who answers everything else.
-            limits: bounds of the port.
+            key: Name of the setting that `address` came from, for error messages.
+            sockets: WebSocket upgrade handlers by path.
+            api: Handles all other requests.
 
         Raises:
-            PortInUse, ListenFailed: see `cluster.errors`.
+            PortInUse, ListenFailed: The address cannot be bound.
         """
         ...

@@ -1,10 +1,7 @@
-"""What Python 3.11.0 to 3.11.2 do wrong, and we rely on.
+"""Work around an asyncio bug in Python 3.11.0 to 3.11.2; Debian 12 ships 3.11.2.
 
-Owns: one correction of asyncio; importing this package makes it.  Must not know: who waits for what.
-
-There `asyncio.timeout` takes its own expiry for somebody's cancellation in a task in which a `TaskGroup` has failed
-before, and a loop that survives failures is gone without a word (CPython issue 102780, mended in 3.11.3).  Debian 12
-ships 3.11.2.
+In a task where a `TaskGroup` has failed before, `asyncio.timeout` mistakes its own expiry for an external cancellation,
+so retry loops exit silently (CPython issue 102780). Importing `cluster` applies the patch.
 """
 
 from __future__ import annotations
@@ -15,7 +12,7 @@ from typing import Any
 
 
 def mend_timeouts() -> None:
-    """Count cancellations from where a time-out began, as later versions do."""
+    """Patch `asyncio.timeout` to ignore cancellations from before it was entered, as 3.11.3 does."""
     if sys.version_info >= (3, 11, 3):
         return
     from asyncio import CancelledError, timeouts

@@ -1,17 +1,8 @@
-"""What waits to be sent to one peer, by class, within bounds.
-
-Owns: the order in which classes go out and what is refused when a class is full.
-Must not know: sockets, encodings, or why something is sent.
-
-Control goes first (tiny, and it proves the link), then consensus, then requests and answers; each
-frame carries some of every class, so neither starves the other.
-"""
-
 from __future__ import annotations
 
 from collections import deque
 
-from cluster.framing import Answer, Failure, Ping, Pong, Request
+from cluster.framing import Call, Failure, Ping, Pong, Request
 from raft.messages import Append, Message, SnapshotChunk
 
 CONSENSUS_MESSAGES_MAX = 1024
@@ -20,28 +11,26 @@ CALLS_MAX = 2048
 CALLS_BYTES_MAX = 32 << 20
 CONTROL_MAX = 64
 
-Call = Request | Answer | Failure
-
 
 def message_bytes(message: Message) -> int:
-    """Payload of a message, near enough for a bound: the entries' data, or a snapshot's."""
+    """Estimate the size of a message from its entry or snapshot data."""
     if isinstance(message, Append) and message.entries:
         return sum([len(entry.data) for entry in message.entries])
     return len(message.data) if isinstance(message, SnapshotChunk) else 0
 
 
 def call_bytes(call: Call) -> int:
-    """Payload of a request or answer, near enough for a bound."""
+    """Estimate the size of a request or response from its payload."""
     return len(call.details) if isinstance(call, Failure) else len(call.body)
 
 
 class Outbox:
-    """Bounded queues of one peer; every `put_*` answers whether there was room.
+    """Bounded send queues for one peer. Each frame takes from all three, so none starves.
 
     Attributes:
-        control: pings and pongs, put and taken as they are; the oldest gives way when there are too many.
-        consensus: messages, each with its size; look, but take with `next_consensus`.
-        calls: requests and answers; look, but take with `next_call`.
+        control: Pings and pongs. The oldest is dropped on overflow.
+        consensus: Raft messages with their sizes. Remove them only with `next_consensus`.
+        calls: Requests and responses. Remove them only with `next_call`.
     """
 
     __slots__ = ("_calls_bytes", "_consensus_bytes", "calls", "consensus", "control")
@@ -57,7 +46,7 @@ class Outbox:
         return bool(self.consensus or self.control or self.calls)
 
     def put_consensus(self, message: Message) -> bool:
-        """Queue a consensus message; False = full, drop it."""
+        """Queue a Raft message; return False if the queue is full."""
         size = message_bytes(message)
         if len(self.consensus) >= CONSENSUS_MESSAGES_MAX or self._consensus_bytes + size > CONSENSUS_BYTES_MAX:
             return False
@@ -66,7 +55,7 @@ class Outbox:
         return True
 
     def put_call(self, call: Call) -> bool:
-        """Queue a request or answer; False = full."""
+        """Queue a request or response; return False if the queue is full."""
         size = call_bytes(call)
         if len(self.calls) >= CALLS_MAX or self._calls_bytes + size > CALLS_BYTES_MAX:
             return False
@@ -75,19 +64,19 @@ class Outbox:
         return True
 
     def next_consensus(self) -> Message:
-        """The next consensus message; there is one."""
+        """Pop the next Raft message. The queue must not be empty."""
         message, size = self.consensus.popleft()
         self._consensus_bytes -= size
         return message
 
     def next_call(self) -> Call:
-        """The next request or answer; there is one."""
+        """Pop the next request or response. The queue must not be empty."""
         call = self.calls.popleft()
         self._calls_bytes -= call_bytes(call)
         return call
 
     def cancel_request(self, request_id: int) -> bool:
-        """Take a request back before it goes out; False = it is gone already."""
+        """Remove a queued request; return False if it has already been sent."""
         for call in self.calls:
             if isinstance(call, Request) and call.id == request_id:
                 self.calls.remove(call)
@@ -96,7 +85,7 @@ class Outbox:
         return False
 
     def clear_link_bound(self) -> list[Message]:
-        """The link is lost: forget control and consensus, which are about that link; returns the dropped messages."""
+        """Discard control items and Raft messages after a disconnect, and return the Raft messages."""
         dropped = [message for message, _ in self.consensus]
         self.control.clear()
         self.consensus.clear()

@@ -1,8 +1,3 @@
-"""Which row of a table a path belongs to.
-
-Owns: templates with parameters, and percent-decoding.  Must not know: what is behind a row.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -15,7 +10,7 @@ Row = TypeVar("Row")
 
 
 class Found(Struct, Generic[Row], frozen=True):
-    """A template that a path fits: its rows by method, and the values of its parameters."""
+    """A matched path template, with its routes by method and the values of its parameters."""
 
     path: str
     by_method: Mapping[str, Row]
@@ -23,9 +18,9 @@ class Found(Struct, Generic[Row], frozen=True):
 
 
 class Paths(Generic[Row]):
-    """Templates such as ``/v1/jobs/{namespace}/{name}``; a parameter stands for one whole segment.
+    """Matches paths against templates such as ``/v1/jobs/{namespace}/{name}``.
 
-    Of templates that both fit, the one that was added first counts.
+    A parameter matches one whole segment. If several templates match, the one added first wins.
     """
 
     def __init__(self) -> None:
@@ -33,16 +28,16 @@ class Paths(Generic[Row]):
         self._by_length: dict[int, list[_Template[Row]]] = {}
 
     def add(self, path: str, method: str, row: Row) -> None:
-        """Add a row; one row a path and method."""
+        """Register a route. Each combination of path and method may be added once."""
         template = self._templates.get(path)
         if template is None:
             template = self._templates[path] = _Template(path)
             self._by_length.setdefault(template.length, []).append(template)
-        assert method not in template.rows, f"{method} {path} is in the table twice"
+        assert method not in template.rows, f"{method} {path} is registered twice"
         template.rows[method] = row
 
     def find(self, path: str) -> Found[Row] | None:
-        """The rows for a percent-encoded path, if any."""
+        """Match a percent-encoded path, or return None."""
         segments = path.split("/")
         if "%" in path:
             segments = [unquote(segment) for segment in segments]
@@ -58,7 +53,7 @@ class Paths(Generic[Row]):
 
 
 class _Template(Generic[Row]):
-    """One path of the table.  Its words are compared from the last to the first: the first are those of many."""
+    """A path template. Literal segments are compared last to first, because many templates share a prefix."""
 
     __slots__ = ("length", "names", "path", "rows", "words")
 

@@ -1,7 +1,4 @@
-"""Errors as HTTP answers: RFC 9457 problem documents.
-
-Owns: the document's fields and the status of each error code.  Must not know: routes.
-"""
+"""Convert errors to HTTP responses: RFC 9457 problem documents, and the status of each error code."""
 
 from __future__ import annotations
 
@@ -44,11 +41,11 @@ STATUSES: dict[str, int] = {
     "disk-full": 507,
     "outcome-unknown": 504,
 }
-"""HTTP status of every code of `raft` and `cluster`; packages above add their own."""
+"""The HTTP status of each error code in `raft` and `cluster`. Higher packages add their own."""
 
 
 class Problem(Struct, frozen=True, kw_only=True):
-    """What went wrong (RFC 9457), with what Skerry adds."""
+    """An RFC 9457 problem document with Skerry's extension fields."""
 
     type: str
     """``urn:skerry:problem:CODE``"""
@@ -57,21 +54,23 @@ class Problem(Struct, frozen=True, kw_only=True):
     detail: str
     """What happened."""
     code: str
-    """Stable name of the failure."""
+    """A stable identifier of the error."""
     hint: str
-    """What to do now."""
+    """What to do about it."""
     retryable: bool
-    """Whether the same call may succeed later."""
+    """Whether the same request may succeed later."""
     outcome: str
-    """``not-done``: certainly no effect; ``unknown``: it may still take effect, ask again with the same request id."""
+    """``not-done``: the request had no effect. ``unknown``: it may still take effect; retry with the same request
+    id.
+    """
     leader: str | None
-    """Replica that leads, as far as this one knows."""
+    """The current leader, if this replica knows it."""
     details: dict[str, Any]
-    """Typed extras of this code, such as ``path`` of a bad field."""
+    """Extra fields specific to the code, such as the ``path`` of an invalid field."""
 
 
 def problem_of(error: SkerryError, leader: str | None, statuses: Mapping[str, int] = STATUSES) -> Problem:
-    """The document of an error; a peer's own error keeps the peer's code and outcome."""
+    """Build the problem document for an error. A `PeerError` keeps the peer's code and outcome."""
     code, retryable, outcome = error.code, error.retryable, error.outcome
     if isinstance(error, PeerError):
         code, retryable, outcome = error.peer_code, error.peer_retryable, error.peer_outcome
@@ -92,5 +91,5 @@ def problem_of(error: SkerryError, leader: str | None, statuses: Mapping[str, in
 
 
 def problem_answer(problem: Problem, headers: Mapping[str, str] | None = None) -> Answer:
-    """The document as an answer."""
+    """Encode a problem document as an HTTP response."""
     return Answer(problem.status, msgspec.json.encode(problem, enc_hook=str), PROBLEM_TYPE, headers or {})

@@ -1,7 +1,4 @@
-"""Which program this is.
-
-Owns: its name among the programs of a cluster that is being upgraded.  Must not know: what its parts do.
-"""
+"""Identify the running build, so that operators can tell replicas apart during an upgrade."""
 
 from __future__ import annotations
 
@@ -13,23 +10,20 @@ from pathlib import Path
 from zlib import crc32
 
 PARTS = ("raft", "cluster", "scheduler", "agents")
-"""What replicas and agents consist of."""
+"""The packages that replicas and agents run."""
 
 
 @cache
 def program() -> str:
-    """The version, and after a plus eight digits over the source, in which two revisions of one version differ.
-
-    It takes 10 ms.
-    """
-    root = Path(__file__).resolve().parent.parent
+    """Return ``VERSION+CHECKSUM``, where the checksum is the CRC-32 of the source files. The first call takes 10 ms."""
+    root = next(parent for parent in Path(__file__).resolve().parents if parent.name == "cluster").parent
     total = 0
     for file in sorted(file for part in PARTS for file in _sources(str(root / part))):
         with open(file, "rb", buffering=0) as source:
             total = crc32(source.read(), total)
     try:
         known = version("skerry")
-    except PackageNotFoundError:  # run from its source, without an installation
+    except PackageNotFoundError:  # running from a source tree
         known = "0"
     return f"{known}+{total:08x}"
 

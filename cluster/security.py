@@ -1,7 +1,4 @@
-"""Tokens: reading, comparing, making them, and what they allow.
-
-Owns: constant-time comparison and the scopes.  Must not know: routes or link frames.
-"""
+"""Bearer tokens: generation, constant-time comparison and scope checks."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ _SCHEME = "bearer "
 
 
 class Scope(StrEnum):
-    """What a call needs; each includes the ones before it."""
+    """An access level. Each scope includes those listed before it."""
 
     PUBLIC = "public"
     READ = "read"
@@ -29,26 +26,26 @@ _RANK = {Scope.PUBLIC: 0, Scope.READ: 1, Scope.SUBMIT: 2, Scope.OPERATE: 3}
 
 
 class TokenSource(Protocol):
-    """The part of `raft.protocols.Dice` that tokens are made of."""
+    """The part of `raft.protocols.Rng` that generates random bytes."""
 
     def token(self, size_bytes: int) -> bytes:
-        """Unguessable bytes."""
+        """Return unpredictable bytes."""
         ...
 
 
 def new_token(dice: TokenSource) -> str:
-    """A fresh token of 48 hex digits."""
+    """Generate a token of 48 hex digits."""
     return dice.token(_TOKEN_BYTES).hex()
 
 
 def tokens_equal(given: str, expected: str) -> bool:
-    """Whether two tokens are the same, in time that tells nothing; an empty expected token equals none."""
+    """Compare two tokens in constant time. An empty `expected` never matches."""
     same = hmac.compare_digest(given.encode(errors="replace"), expected.encode(errors="replace"))
     return same and bool(expected)
 
 
 def bearer(authorization: str) -> str | None:
-    """The token of an ``Authorization`` header; None when absent, of another scheme or absurdly long."""
+    """Extract the bearer token from an ``Authorization`` header; None if it is missing or too long."""
     scheme, token = authorization[: len(_SCHEME)], authorization[len(_SCHEME) :].strip()
     if scheme.lower() != _SCHEME or not token or len(token) > TOKEN_CHARACTERS_MAX:
         return None
@@ -56,20 +53,19 @@ def bearer(authorization: str) -> str | None:
 
 
 class Authority:
-    """Knows the tokens of the API and the scope of each.
+    """Maps API tokens to scopes and authorizes requests.
 
-    One token with scope OPERATE is what a cluster has now; `tokens` takes several so that
-    scoped ones need no other code.
+    A cluster currently has a single token, with scope OPERATE.
     """
 
     def __init__(self, tokens: dict[str, Scope]) -> None:
-        assert all(tokens), "an empty token would let everybody in"
+        assert all(tokens), "tokens must not be empty"
         self._tokens = [(token.encode(errors="replace"), scope) for token, scope in tokens.items()]
 
     def check(self, authorization: str, needed: Scope) -> Scope:
-        """The scope of the caller; raises Unauthorized or Forbidden.
+        """Return the caller's scope; raises Unauthorized or Forbidden.
 
-        Every known token is compared, whichever matches, so that time tells nothing.
+        The token is compared with every known token, so that timing reveals nothing.
         """
         if needed is Scope.PUBLIC:
             return Scope.PUBLIC
@@ -80,9 +76,9 @@ class Authority:
                 found = scope
         if found is None:
             raise Unauthorized(
-                "this call needs a token" if given is None else "the token is not known here",
+                "this request needs a token" if given is None else "the token is not valid",
                 hint="send Authorization: Bearer TOKEN (SKERRY_TOKEN or --token on the command line)",
             )
         if _RANK[found] < _RANK[needed]:
-            raise Forbidden(f"this call needs scope {needed}, the token has {found}", hint="use another token")
+            raise Forbidden(f"this request needs scope {needed}, but the token has {found}", hint="use another token")
         return found

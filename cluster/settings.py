@@ -1,11 +1,8 @@
-"""Every setting of every process: its name, unit, default and limits.
+"""The schema of all settings: names, units, defaults and limits. The configuration reference is generated from it.
 
-Owns: the sections as checked structs; this file is the source of the configuration reference.
-Must not know: where values come from (`cluster.config`) or what they are used for.
-
-Values come from defaults < TOML file < environment ``SKERRY_<SECTION>_<KEY>`` < flags.  A key that
-ends in ``_ms`` or ``_s`` takes a number in that unit or a duration ("150ms"), one that ends in
-``_bytes`` a number or a size ("64MiB").  Addresses are ``host:port``; port 0 lets the kernel choose.
+Precedence, lowest first: defaults, the TOML file, ``SKERRY_<SECTION>_<KEY>`` environment variables, flags. A key ending
+in ``_ms`` or ``_s`` takes a number in that unit or a duration ("150ms"). A key containing ``bytes`` takes a number or a
+size ("64MiB"). Addresses are ``host:port``; port 0 lets the kernel choose.
 """
 
 from __future__ import annotations
@@ -41,180 +38,212 @@ Users = Annotated[str, Meta(pattern=USERS_PATTERN, extra={"form": "FIRST:COUNT, 
 
 
 class _Section(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One table of the file."""
+    """One table of the TOML file."""
 
 
 class ClusterSection(_Section, frozen=True):
-    """Which cluster this process belongs to."""
+    """Cluster-wide settings."""
 
     name: Annotated[
         str,
         Meta(
             pattern=CLUSTER_PATTERN,
-            description="name of the cluster; processes of different names refuse each other",
+            description="cluster name; processes with different names reject each other",
             extra={"form": "a DNS label: up to 32 of a-z, 0-9 and -"},
         ),
     ] = "skerry"
-    owners_max: Annotated[
-        int, Meta(ge=0, le=15, description="how many replicas place work, the same on all of them; 0 = every one")
+    shard_owners_max: Annotated[
+        int, Meta(ge=0, le=15, description="limit on replicas that place jobs; set it the same on all; 0 = no limit")
     ] = 0
 
 
 class ReplicaSection(_Section, frozen=True):
     """A scheduler replica."""
 
-    id: Annotated[Id, Meta(description="id of this replica, one of the keys of replica.peers")] = ""
-    dir: Annotated[str, Meta(description="data directory: the log and the identity")] = ""
-    listen_links: Annotated[Address, Meta(description="where replicas and agents dial in")] = "127.0.0.1:7100"
-    listen_api: Annotated[Address, Meta(description="where the HTTP API is served")] = "127.0.0.1:7200"
+    id: Annotated[Id, Meta(description="ID of this replica; must be a key of replica.peers")] = ""
+    data_dir: Annotated[str, Meta(description="directory for the Raft log, snapshots and identity")] = ""
+    listen_links: Annotated[Address, Meta(description="listen address for links from replicas and agents")] = (
+        "127.0.0.1:7100"
+    )
+    listen_api: Annotated[Address, Meta(description="listen address of the HTTP API")] = "127.0.0.1:7200"
     peers: Annotated[
         dict[Id, Address],
-        Meta(description="all initial replicas, this one included: id to link address", max_length=15),
+        Meta(description="link addresses of the initial replicas by ID, including this one", max_length=15),
     ] = field(default_factory=dict)
     join: Annotated[
         tuple[Address, ...],
         Meta(description="API addresses of a running cluster to join, instead of replica.peers", max_length=15),
     ] = ()
     api_peers: Annotated[
-        dict[Id, Address], Meta(description="id to API address, for hints to callers", max_length=15)
+        dict[Id, Address],
+        Meta(description="API addresses of the replicas by ID, used in hints to clients", max_length=15),
     ] = field(default_factory=dict)
 
 
 class AgentSection(_Section, frozen=True):
     """A node agent."""
 
-    id: Annotated[Id, Meta(description="id of this node")] = ""
-    dir: Annotated[str, Meta(description="agent directory: sandboxer socket, journal, workload output")] = ""
+    id: Annotated[Id, Meta(description="ID of this node")] = ""
+    data_dir: Annotated[str, Meta(description="directory for the sandboxer socket, journal and workload logs")] = ""
     replicas: Annotated[
-        tuple[Address, ...], Meta(description="link addresses of replicas; any may hold the session", max_length=64)
+        tuple[Address, ...], Meta(description="link addresses of the replicas to connect to", max_length=64)
     ] = ()
-    address: Annotated[str, Meta(description="address under which workloads of this node are reached")] = "127.0.0.1"
-    pool: Annotated[Pool, Meta(description="pool of this node; a job goes to nodes of the pool it names")] = "default"
-    cpu: Annotated[str, Meta(description="CPU offered, such as 4 or 3500m; empty = the machine's")] = ""
-    memory: Annotated[str, Meta(description="memory offered, such as 8Gi; empty = the machine's")] = ""
-    pids: Annotated[int, Meta(ge=0, le=4_194_304, description="processes offered; 0 = the machine's")] = 0
+    address: Annotated[str, Meta(description="address at which this node's workloads are reachable")] = "127.0.0.1"
+    pool: Annotated[Pool, Meta(description="node pool; jobs run only in the pool that they name")] = "default"
+    cpu: Annotated[str, Meta(description="CPU capacity, such as 4 or 3500m; empty = detect")] = ""
+    memory: Annotated[str, Meta(description="memory capacity, such as 8Gi; empty = detect")] = ""
+    pids: Annotated[int, Meta(ge=0, le=4_194_304, description="process (PID) capacity; 0 = detect")] = 0
     storage: Annotated[
-        str, Meta(description="disk space offered, such as 100Gi; empty = what the disk of agent.dir has, less a tenth")
+        str,
+        Meta(description="disk capacity, such as 100Gi; empty = 90% of the disk that holds agent.data_dir"),
     ] = ""
     resources: Annotated[
         dict[str, int],
         Meta(
-            description="whole numbers of named resources offered, which only some nodes have",
+            description="extended resources of this node, as whole numbers by name",
             max_length=16,
             extra={"form": "example.com/fpga=2,… (in the file: a table of names to numbers)"},
         ),
     ] = field(default_factory=dict)
-    gpus: Annotated[Gpus, Meta(description="GPUs offered, all of one model, such as 4:A100; empty = none")] = ""
-    labels: Annotated[
-        dict[str, str], Meta(description="labels of this node, which nodeSelector asks for", max_length=64)
-    ] = field(default_factory=dict)
+    gpus: Annotated[Gpus, Meta(description="GPU count and model, such as 4:A100; empty = none")] = ""
+    labels: Annotated[dict[str, str], Meta(description="node labels, matched by nodeSelector", max_length=64)] = field(
+        default_factory=dict
+    )
     taints: Annotated[
         tuple[str, ...], Meta(description="taints of this node, each key=value:Effect", max_length=64)
     ] = ()
-    sandbox_root: Annotated[str, Meta(description="cgroup to work under; empty = found by itself")] = ""
+    sandbox_root: Annotated[str, Meta(description="parent cgroup of all workloads; empty = detect")] = ""
     cgroups: Annotated[
-        Literal["auto", "v1", "hybrid", "v2", "none"], Meta(description="how limits are enforced on this machine")
+        Literal["auto", "v1", "hybrid", "v2", "none"], Meta(description="cgroup layout used to enforce limits")
     ] = "auto"
     bridge_subnet: Annotated[
-        Subnet, Meta(description="addresses of workloads with a bridge network; empty = a free /22 of 10.192.0.0/10")
+        Subnet, Meta(description="subnet for workloads on the bridge network; empty = a free /22 of 10.192.0.0/10")
     ] = ""
     workload_users: Annotated[
-        Users, Meta(description="users that root's workloads are outside their user namespaces; empty = unused ones")
+        Users, Meta(description="host UID range for workloads when the agent runs as root; empty = an unused range")
     ] = ""
     stop_workloads_on_exit: Annotated[
-        bool, Meta(description="stop all workloads and the sandboxer when the agent ends in order")
+        bool, Meta(description="stop all workloads and the sandboxer when the agent shuts down cleanly")
     ] = False
-    heartbeat_ms: Annotated[int, Meta(ge=50, le=60_000, description="between renewals of the session")] = 1000
-    usage_ms: Annotated[int, Meta(ge=50, le=60_000, description="between readings of what workloads use")] = 1000
+    heartbeat_ms: Annotated[int, Meta(ge=50, le=60_000, description="interval between lease renewals")] = 1000
+    usage_interval_ms: Annotated[int, Meta(ge=50, le=60_000, description="interval between resource usage samples")] = (
+        1000
+    )
     confirm_timeout_ms: Annotated[
         int,
-        Meta(ge=0, le=600_000, description="without a confirmation this long, dial another; 0 = a third of a lease"),
+        Meta(
+            ge=0,
+            le=600_000,
+            description="switch replica after this long without a confirmed renewal; 0 = a third of the lease",
+        ),
     ] = 0
 
     @property
     def cpu_millicores(self) -> int:
-        """CPU offered in thousandths; 0 = the machine's."""
+        """The CPU capacity in millicores; 0 to detect it."""
         return cpu_millicores(self.cpu) if self.cpu else 0
 
     @property
     def memory_bytes(self) -> int:
-        """Memory offered in bytes; 0 = the machine's."""
+        """The memory capacity in bytes; 0 to detect it."""
         return size_bytes(self.memory) if self.memory else 0
 
     @property
     def storage_bytes(self) -> int:
-        """Disk space offered in bytes; 0 = the machine's."""
+        """The disk capacity in bytes; 0 to detect it."""
         return size_bytes(self.storage) if self.storage else 0
 
 
 class RaftSection(_Section, frozen=True):
-    """Consensus.  A silent leader is borne for a time drawn from [T, 2T]; T follows the network."""
+    """Raft. Each election timeout is drawn from [T, 2T], where T adapts to network latency."""
 
-    election_timeout_ms: Annotated[int, Meta(ge=50, le=60_000, description="the least T: patience with a leader")] = 150
+    election_timeout_ms: Annotated[int, Meta(ge=50, le=60_000, description="minimum election timeout")] = 150
     election_timeout_max_ms: Annotated[
-        int, Meta(ge=0, le=600_000, description="how far T may grow on slow links; 0 = eight times the least T")
+        int, Meta(ge=0, le=600_000, description="limit on the adaptive election timeout; 0 = 8 times the minimum")
     ] = 0
-    proposal_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="wait for a proposal's outcome")] = 10_000
-    read_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="wait for a confirmed read")] = 5_000
+    proposal_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for committing a proposal")] = (
+        10_000
+    )
+    read_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for a linearizable read")] = 5_000
     read_lease_ms: Annotated[
         int,
         Meta(
-            ge=0, le=60_000, description="after a write its leader reads alone so long, and the next one waits; 0 = off"
+            ge=0,
+            le=60_000,
+            description="leader lease duration: reads within it skip the quorum check, "
+            "and a new leader delays commits until it expires; 0 = off",
         ),
     ] = 0
-    max_inflight_messages: Annotated[int, Meta(ge=1, le=1024, description="appends in flight to one follower")] = 8
-    max_inflight_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 30, description="bytes in flight to one follower")] = (
-        8 << 20
-    )
-    max_message_bytes: Annotated[int, Meta(ge=1 << 12, le=4 << 20, description="entries of one append")] = 1 << 20
+    max_inflight_messages: Annotated[
+        int, Meta(ge=1, le=1024, description="limit on unacknowledged appends per follower")
+    ] = 8
+    max_inflight_bytes: Annotated[
+        int, Meta(ge=1 << 16, le=1 << 30, description="limit on unacknowledged bytes per follower")
+    ] = 8 << 20
+    max_message_bytes: Annotated[
+        int, Meta(ge=1 << 12, le=4 << 20, description="size limit for the entries in one append")
+    ] = 1 << 20
     uncommitted_bytes_max: Annotated[
-        int, Meta(ge=1 << 16, le=1 << 32, description="past this, proposals are refused with overloaded")
+        int, Meta(ge=1 << 16, le=1 << 32, description="uncommitted log size at which proposals fail with overloaded")
     ] = 64 << 20
-    log_entries_max: Annotated[int, Meta(ge=64, le=1 << 32, description="past this, log-full")] = 4_000_000
-    log_bytes_max: Annotated[int, Meta(ge=1 << 20, le=1 << 40, description="past this, log-full")] = 4 << 30
+    log_entries_max: Annotated[
+        int, Meta(ge=64, le=1 << 32, description="log length at which writes fail with log-full")
+    ] = 4_000_000
+    log_bytes_max: Annotated[
+        int, Meta(ge=1 << 20, le=1 << 40, description="log size at which writes fail with log-full")
+    ] = 4 << 30
     snapshot_log_bytes: Annotated[
-        int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot once so much log was applied since the last")
+        int, Meta(ge=1 << 12, le=1 << 40, description="take a snapshot after applying this many bytes of log")
     ] = 64 << 20
     snapshot_entries: Annotated[
-        int, Meta(ge=16, le=1 << 32, description="take a snapshot once so many entries were applied since the last")
+        int, Meta(ge=16, le=1 << 32, description="take a snapshot after applying this many entries")
     ] = 50_000
     snapshot_chunk_bytes: Annotated[
-        int, Meta(ge=1 << 10, le=1 << 20, description="largest piece of a snapshot sent at once")
+        int, Meta(ge=1 << 10, le=1 << 20, description="chunk size for snapshot transfers")
     ] = 256 << 10
     snapshot_bytes_per_s: Annotated[
-        int, Meta(ge=1 << 16, le=1 << 40, description="at most so much of snapshots is sent, to all replicas together")
+        int, Meta(ge=1 << 16, le=1 << 40, description="total rate limit for outgoing snapshots")
     ] = 64 << 20
-    keep_tail_entries: Annotated[
-        int, Meta(ge=0, le=1 << 32, description="entries kept before a snapshot, for replicas a little behind")
+    snapshot_catchup_entries: Annotated[
+        int, Meta(ge=0, le=1 << 32, description="entries kept after compaction so that slow followers can catch up")
     ] = 10_000
     digest_every: Annotated[
         int,
-        Meta(ge=16, le=1 << 32, description="replicas compare their states at multiples of this index; same on all"),
+        Meta(
+            ge=16, le=1 << 32, description="entries between state consistency checks; set it the same on all replicas"
+        ),
     ] = 4096
     segment_bytes: Annotated[int, Meta(ge=1 << 16, le=1 << 30, description="size of one log segment file")] = 64 << 20
 
 
 class LeaseSection(_Section, frozen=True):
-    """Leases of nodes; the same on all replicas.  Agents learn the duration from the leader."""
+    """Node leases. Use the same values on all replicas; agents learn the duration from the leader."""
 
     duration_ms: Annotated[
-        int, Meta(ge=300, le=600_000, description="how long a renewal lasts; past it a node ends its `stop` workloads")
+        int,
+        Meta(ge=300, le=600_000, description="lease duration; on expiry a node stops workloads with the `stop` policy"),
     ] = 10_000
     reconnect_allowance_ms: Annotated[
-        int, Meta(ge=0, le=600_000, description="a new leader waits at least this long for a node; 0 = 1.5 leases")
+        int,
+        Meta(ge=0, le=600_000, description="minimum time that a new leader gives nodes to reconnect; 0 = 1.5 leases"),
     ] = 0
     drift_ppm: Annotated[
-        int, Meta(ge=0, le=100_000, description="how much two clocks' rates may differ, in millionths")
+        int, Meta(ge=0, le=100_000, description="maximum drift between two clocks, in parts per million")
     ] = 1_000
-    delta_ms: Annotated[int, Meta(ge=0, le=60_000, description="how late a node may be in ending a workload")] = 500
+    fence_margin_ms: Annotated[
+        int,
+        Meta(
+            ge=0, le=60_000, description="extra time allowed for a node to stop its workloads after its lease expires"
+        ),
+    ] = 500
 
 
 class SecuritySection(_Section, frozen=True):
-    """Credentials.  Each is given as itself or as a file that holds it, not both."""
+    """Credentials. Give each token either directly or as a file, not both."""
 
-    link_token: Annotated[Token, Meta(description="shared by replicas and agents")] = ""
+    link_token: Annotated[Token, Meta(description="secret that authenticates replicas and agents")] = ""
     link_token_file: Annotated[str, Meta(description="file with the link token")] = ""
-    api_token: Annotated[Token, Meta(description="asked of every API call")] = ""
+    api_token: Annotated[Token, Meta(description="bearer token required by the API")] = ""
     api_token_file: Annotated[str, Meta(description="file with the API token")] = ""
 
     def __repr__(self) -> str:
@@ -222,42 +251,46 @@ class SecuritySection(_Section, frozen=True):
 
 
 class TraceSection(_Section, frozen=True):
-    """The trace of this process."""
+    """The event trace of this process."""
 
-    dir: Annotated[str, Meta(description="directory of the trace; empty = off")] = ""
+    dir: Annotated[str, Meta(description="directory for trace files; empty = off")] = ""
     heartbeat_sample: Annotated[int, Meta(ge=0, le=1_000_000, description="trace one in N heartbeats; 0 = none")] = 50
     roll_bytes: Annotated[
-        int, Meta(ge=1 << 12, le=1 << 34, description="start another file past this; 16 are kept")
+        int, Meta(ge=1 << 12, le=1 << 34, description="size at which trace files rotate; 16 are kept")
     ] = 64 << 20
 
 
 class HttpSection(_Section, frozen=True):
     """Limits of the HTTP API."""
 
-    body_bytes_max: Annotated[int, Meta(ge=1 << 10, le=64 << 20, description="largest body")] = 1 << 20
-    header_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="wait for a request's head")] = 10_000
-    body_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="wait for a request's body")] = 10_000
-    connections_max: Annotated[int, Meta(ge=1, le=100_000, description="open connections")] = 1024
-    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="calls handled at once")] = 512
+    body_bytes_max: Annotated[int, Meta(ge=1 << 10, le=64 << 20, description="maximum request body size")] = 1 << 20
+    header_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for reading request headers")] = (
+        10_000
+    )
+    body_timeout_ms: Annotated[int, Meta(ge=100, le=600_000, description="timeout for reading a request body")] = 10_000
+    connections_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on open connections")] = 1024
+    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests")] = 512
 
 
 class LinksSection(_Section, frozen=True):
     """Limits of the links between replicas."""
 
-    connections_max: Annotated[int, Meta(ge=4, le=100_000, description="open connections on the link port")] = 4096
-    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="requests of peers handled at once")] = 256
-    ping_ms: Annotated[int, Meta(ge=50, le=1_000, description="between proofs that a link is alive")] = 250
+    connections_max: Annotated[
+        int, Meta(ge=4, le=100_000, description="limit on open connections to the link port")
+    ] = 4096
+    requests_max: Annotated[int, Meta(ge=1, le=100_000, description="limit on concurrent requests from peers")] = 256
+    ping_ms: Annotated[int, Meta(ge=50, le=1_000, description="interval between pings")] = 250
     routes: Annotated[
         dict[Address, Address],
-        Meta(description="where to dial instead, as through a proxy: link address to address", max_length=64),
+        Meta(description="maps a link address to the address to dial instead, such as a proxy", max_length=64),
     ] = field(default_factory=dict)
 
 
 class LogSection(_Section, frozen=True):
-    """The log for people, on standard error."""
+    """Logging to standard error."""
 
-    level: Annotated[Literal["debug", "info", "warning", "error"], Meta(description="least severe shown")] = "info"
-    format: Annotated[Literal["console", "json"], Meta(description="for people or for machines")] = "console"
+    level: Annotated[Literal["debug", "info", "warning", "error"], Meta(description="minimum log level")] = "info"
+    format: Annotated[Literal["console", "json"], Meta(description="log format")] = "console"
 
 
 class Config(_Section, frozen=True):
@@ -276,7 +309,7 @@ class Config(_Section, frozen=True):
 
 
 class Key(Struct, frozen=True):
-    """One setting, as a table of the reference needs it."""
+    """The metadata of one setting."""
 
     name: str
     section: str
@@ -287,12 +320,12 @@ class Key(Struct, frozen=True):
 
     @property
     def environment(self) -> str:
-        """The variable that sets it."""
+        """The name of the environment variable that sets it."""
         return f"SKERRY_{self.section}_{self.field}".upper()
 
     @property
     def form(self) -> str:
-        """The allowed form in words; "" where the type says it."""
+        """A description of the expected format, or "" if the type is enough."""
         return _extra(self.type, "form")
 
 
@@ -320,7 +353,7 @@ def _section_keys(section: str, struct: type[Struct]) -> dict[str, Key]:
 
 
 def all_keys() -> dict[str, Key]:
-    """Every setting by dotted name, in the order of this file."""
+    """Return all settings by dotted name, in declaration order."""
     keys: dict[str, Key] = {}
     for section in msgspec.structs.fields(Config):
         keys.update(_section_keys(section.name, section.type))

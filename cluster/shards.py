@@ -1,14 +1,3 @@
-"""When arcs change owners.
-
-Owns: the history of owner sets, which arcs two sets differ in, and the rule how often an arc may
-move.  Must not know: how it is agreed upon, who counts replicas as live, or what lies on an arc.
-
-The owners at an epoch are a set of replicas; the ring gives each arc to one of them.  An arc moves at
-most once in `MOVE_PAUSE_MS`: a replica that flaps would otherwise take its arcs away and bring
-them back with each beat, and every move makes plans stale.  A change of which only a
-part may happen now waits as a whole; meanwhile the leader looks after what a dead owner left.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -24,7 +13,7 @@ from cluster.ring import SPACE, Int64s, Ring
 
 MOVE_PAUSE_MS: Final = 10_000
 HISTORY_MAX: Final = 8
-"""Owner sets remembered; what was planned before the oldest of them counts as planned for other owners."""
+"""How many owner sets are remembered. A plan older than all of them is treated as made for other owners."""
 
 
 Change = tuple[tuple[str, ...], tuple[str, ...]]
@@ -32,7 +21,7 @@ Change = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 class Assigned(Struct, frozen=True, array_like=True):
-    """The owners from an epoch on; `time_ms` is the leader's Unix milliseconds, for pacing alone."""
+    """The shard owners from `epoch` on; `time_ms` is the leader's Unix time, used only for rate limiting."""
 
     epoch: int
     time_ms: int
@@ -41,17 +30,17 @@ class Assigned(Struct, frozen=True, array_like=True):
 
 @lru_cache(maxsize=4 * HISTORY_MAX)
 def ring_of(owners: tuple[str, ...]) -> Ring:
-    """The ring of an owner set, made once."""
+    """Return the cached ring of an owner set."""
     return Ring(owners)
 
 
 def next_owners(history: Sequence[Assigned], live: Sequence[str], now_ms: int) -> tuple[str, ...] | None:
-    """The owner set to agree upon now, or None when the present one stands.
+    """Return the owner set to propose now, or None to keep the current one.
 
     Args:
-        history: owner sets so far, oldest first; empty before the first.
-        live: replicas that can own arcs now.
-        now_ms: the caller's Unix milliseconds.
+        history: Past owner sets, oldest first.
+        live: The replicas that can own shards now.
+        now_ms: Unix time in milliseconds.
     """
     wanted = tuple(sorted(dict.fromkeys(live)))
     present = history[-1].owners if history else ()
@@ -64,10 +53,9 @@ def next_owners(history: Sequence[Assigned], live: Sequence[str], now_ms: int) -
 
 
 def recent_changes(history: Sequence[Assigned], now_ms: int) -> list[Change]:
-    """The changes of the last `MOVE_PAUSE_MS`; that nobody owned an arc before is no change.
+    """Return the changes of the last `MOVE_PAUSE_MS`, not counting the first assignment.
 
-    A clock that was set back by more than the pause counts as time gone by: pacing must not
-    hold arcs for as long as clocks may differ.
+    A clock that was set back by more than the pause counts as elapsed time, so clock skew cannot block moves for long.
     """
     return [
         (older.owners, newer.owners)
@@ -78,14 +66,14 @@ def recent_changes(history: Sequence[Assigned], now_ms: int) -> list[Change]:
 
 @lru_cache
 def arcs_in_both(first: Change, second: Change) -> bool:
-    """Whether some arc moves in both changes; asked again and again while a move waits, worked out once."""
+    """Return whether any shard moves in both changes. Cached, because a delayed change is checked repeatedly."""
     ends = _ends([*first, *second])
     return bool((_moves(*first, ends) & _moves(*second, ends)).any())
 
 
 @lru_cache
 def moved_share(before: tuple[str, ...], after: tuple[str, ...]) -> float:
-    """How much of the ring changes its owner, 0..1."""
+    """Return the fraction of the ring that changes owner."""
     ends = _ends([before, after])
     if not len(ends):
         return 0.0
@@ -94,12 +82,12 @@ def moved_share(before: tuple[str, ...], after: tuple[str, ...]) -> float:
 
 
 def _ends(owner_sets: Sequence[tuple[str, ...]]) -> Int64s:
-    """The ends of the finest arcs: between two of them no set's ring has a point."""
+    """Return the sorted union of the points of all the given rings."""
     return np.unique(np.concatenate([ring_of(owners).points for owners in owner_sets]))
 
 
 def _moves(before: tuple[str, ...], after: tuple[str, ...], ends: Int64s) -> NDArray[np.bool_]:
-    """Per arc, named by its end, whether its owner differs."""
+    """Return, for each shard (identified by its end point), whether its owner changes."""
     names = sorted(dict.fromkeys((*before, *after)))
     old, new = (_owner_numbers(owners, names, ends) for owners in (before, after))
     return np.not_equal(old, new)

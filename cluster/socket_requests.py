@@ -1,9 +1,3 @@
-"""HTTP requests over TCP: those that arrive in pieces, and those that were whole at once.
-
-Owns: what aiohttp knows of a request, in our words; answers that follow piece by piece.
-Must not know: routes, or when a request is answered (`connection`).
-"""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -16,22 +10,22 @@ _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class SocketOutflow:
-    """The body of an answer in pieces; satisfies `cluster.network.Outflow`."""
+    """A streamed response body; implements `BodyWriter`."""
 
     def __init__(self, response: web.StreamResponse) -> None:
         self._response = response
 
     async def write(self, data: bytes) -> None:
-        """Send a piece; raises ConnectionError."""
+        """Send a chunk; raises ConnectionError."""
         await self._response.write(data)
 
     async def end(self) -> None:
-        """It is complete; raises ConnectionError."""
+        """Finish the body; raises ConnectionError."""
         await self._response.write_eof()
 
 
 class SocketRequest:
-    """An HTTP request as aiohttp hands it over; satisfies `cluster.network.Request`."""
+    """Adapts an aiohttp request to `Request`."""
 
     def __init__(self, request: web.BaseRequest, path: str) -> None:
         self.response: web.StreamResponse | None = None
@@ -41,35 +35,35 @@ class SocketRequest:
 
     @property
     def query(self) -> Sequence[tuple[str, str]]:
-        """Names and values, decoded."""
+        """The decoded query parameters."""
         return list(self._request.query.items()) if self._request.rel_url.raw_query_string else ()
 
     @property
     def length(self) -> int | None:
-        """Content-Length."""
+        """The Content-Length, if given."""
         return self._request.content_length
 
     def header(self, name: str) -> str:
-        """A header of the request; "" if it is not there."""
+        """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
 
     def arrived(self) -> bytes | None:
-        """The whole body, if nothing of it is still on its way."""
+        """Return the whole body if it has already arrived, otherwise None."""
         content = self._request.content
         return content.read_nowait() if content.is_eof() else None
 
     async def body(self) -> AsyncIterator[bytes]:
-        """The body as it arrives."""
+        """Yield the body in chunks as it arrives."""
         request = self._request
         if self.header("Expect").lower() == "100-continue" and request.version >= HttpVersion11:
             if request.transport is None or request.transport.is_closing():
-                raise ConnectionResetError("the client has gone")
+                raise ConnectionResetError("the client disconnected")
             request.transport.write(_CONTINUE)
         async for piece in request.content.iter_any():
             yield piece
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> SocketOutflow:
-        """Answer 200, the body follows."""
+        """Start a streamed 200 response."""
         response = web.StreamResponse(headers={"Content-Type": media, **headers})
         response.content_length = length
         await response.prepare(self._request)
@@ -77,7 +71,7 @@ class SocketRequest:
         return SocketOutflow(self.response)
 
     def abort(self) -> None:
-        """End the connection."""
+        """Abort the connection."""
         if self._request.transport is not None:
             self._request.transport.abort()
 

@@ -1,12 +1,3 @@
-"""Listening with limits.
-
-Owns: addresses, the errors of binding, connection limits, and time-outs of connections that send no request.
-Must not know: routes or what is said over a connection.
-
-Requests go straight from a connection to one handler: aiohttp's router, middlewares and header tables take as much
-processor time as all the rest of a small call.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -28,7 +19,7 @@ SHUTDOWN_S = 1.0
 
 
 def split_address(address: str, key: str = "address") -> tuple[str, int]:
-    """``host:port`` or ``[v6]:port`` as a pair; "" before the colon is all interfaces.  Raises ConfigError."""
+    """Split ``host:port`` or ``[v6]:port``; an empty host means all interfaces. Raises ConfigError."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
         raise ConfigError(f"{key} = {address!r} is not host:port", hint="write it as 127.0.0.1:7101", key=key)
@@ -74,7 +65,7 @@ class Connection(web.RequestHandler):
         if status != HTTPStatus.BAD_REQUEST or not message:
             return response
         why = message.partition("\n")[0].partition(". ")[0].rstrip(":.")
-        error = BadRequest(f"the request cannot be read: {why}", hint="send HTTP/1.1 as RFC 9112 has it")
+        error = BadRequest(f"malformed request: {why}", hint="send a valid HTTP/1.1 request (RFC 9112)")
         response = web_response(problem_answer(problem_of(error, None)))
         response.force_close()
         return response
@@ -87,18 +78,18 @@ class Connection(web.RequestHandler):
 
 
 class _Refuser(asyncio.Protocol):
-    """Closes a connection that is one too many."""
+    """Aborts a connection that exceeds the connection limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        cast(asyncio.WriteTransport, transport).abort()  # uvloop's transports derive from none of asyncio's
+        cast(asyncio.WriteTransport, transport).abort()  # uvloop's transports do not subclass asyncio's
 
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-"""Answers one request; raises nothing that is not our bug."""
+"""Handles one request. Any exception that it raises is a bug."""
 
 
 class Listener:
-    """A port that is served by a handler, within limits; made by `listen`."""
+    """A listening port that enforces `ListenLimits`; created by `listen`."""
 
     def __init__(self, handler: Handler, limits: ListenLimits) -> None:
         self.address = ""
@@ -123,7 +114,7 @@ class Listener:
         self._sweeper = loop.create_task(self._sweep(), name=f"sweep {self.address}")
 
     async def close(self) -> None:
-        """Stop listening, end every connection."""
+        """Stop listening and close all connections."""
         if self._sweeper is not None:
             self._sweeper.cancel()
         if self._server is not None:
@@ -134,7 +125,7 @@ class Listener:
 
     @property
     def connections(self) -> int:
-        """Open connections."""
+        """The number of open connections."""
         return len(self._web.connections)
 
     def _protocol(self) -> asyncio.Protocol:
@@ -144,7 +135,10 @@ class Listener:
         return Connection(self._web, self._limits)
 
     def _make_room(self) -> bool:
-        """Cut the oldest connection without a request: to hold some takes no token, and would keep all others out."""
+        """Abort the oldest idle connection, if there is one.
+
+        Opening a connection needs no token, so anyone could otherwise fill the port with idle connections.
+        """
         for connection in self._connections():
             if not connection.active and not connection.was_cut:
                 connection.cut()
@@ -152,13 +146,13 @@ class Listener:
         return False
 
     def _connections(self) -> list[Connection]:
-        """The oldest first."""
-        return cast(list[Connection], self._web.connections)  # only `_protocol` makes them
+        """Return the open connections, oldest first."""
+        return cast(list[Connection], self._web.connections)  # all are created by `_protocol`
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         """Run the handler, marking the connection as busy meanwhile."""
         connection = request.protocol
-        assert isinstance(connection, Connection), "only `_protocol` makes them"
+        assert isinstance(connection, Connection), "all connections are created by `_protocol`"
         connection.active += 1
         connection.served = True
         try:
@@ -168,7 +162,7 @@ class Listener:
             connection.idle_since = None
 
     async def _sweep(self) -> None:
-        """Cut connections that owe us a request for too long: slow or silent openers, idle ones."""
+        """Periodically abort connections that exceed the header timeout or the idle timeout."""
         loop, limits = asyncio.get_running_loop(), self._limits
         while True:
             await asyncio.sleep(SWEEP_S)
@@ -184,17 +178,14 @@ class Listener:
 
 
 async def listen(handler: Handler, address: str, *, key: str, limits: ListenLimits | None = None) -> Listener:
-    """Have `handler` answer on ``host:port``; port 0 lets the kernel choose.
+    """Serve `handler` on ``host:port``; port 0 lets the kernel choose.
 
     Args:
-        handler: answers requests, and takes upgrades.
-        address: where.
-        key: the setting it comes from, for the errors.
-        limits: bounds of the port.
+        key: Name of the setting that `address` came from, for error messages.
 
     Raises:
-        PortInUse: names the port, the setting and what to do.
-        ListenFailed: the address is not of this machine, or not allowed.
+        PortInUse: Another process uses the port.
+        ListenFailed: The address is not local, or permission is denied.
     """
     listener = Listener(handler, limits or ListenLimits())
     await listener.start(address, key)

@@ -1,8 +1,3 @@
-"""Serving a route table to streams: each call is a request like any other.
-
-Owns: what a call has of a request.  Must not know: routes, or what carries a stream.
-"""
-
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -15,9 +10,9 @@ from cluster.streams import Serve, Stream
 
 
 class WholeRequest:
-    """A request that came with all of its body; the part of `cluster.network.Request` that needs no connection.
+    """The connection-independent part of `Request`, for a request that is fully in memory.
 
-    `headers` by name in lower case.
+    The keys of `headers` must be in lower case.
     """
 
     def __init__(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> None:
@@ -28,52 +23,52 @@ class WholeRequest:
 
     @property
     def query(self) -> Sequence[tuple[str, str]]:
-        """Names and values, decoded."""
+        """The decoded query parameters."""
         return parse_qsl(self._query, keep_blank_values=True) if self._query else ()
 
     @property
     def length(self) -> int | None:
-        """Bytes of the body."""
+        """The size of the body in bytes."""
         return len(self._body)
 
     def header(self, name: str) -> str:
-        """A header; "" if it is not there."""
+        """Return a header, or "" if it is absent."""
         return self._headers.get(name.lower(), "")
 
     def arrived(self) -> bytes | None:
-        """The body."""
+        """Return the body."""
         return self._body
 
     async def body(self) -> AsyncIterator[bytes]:
-        """The body, in one piece."""
+        """Yield the body as one chunk."""
         yield self._body
 
 
 class AskedRequest(WholeRequest):
-    """A call of a stream; satisfies `cluster.network.Request`."""
+    """Adapts a `StreamRequest` to `Request`."""
 
     def __init__(self, asked: Asked, authorization: str) -> None:
         headers = {"authorization": authorization, "content-type": "application/json"}
         super().__init__(asked.method, asked.target, headers, asked.body)
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> Outflow:
-        """Raises BadRequest: an answer without an end would keep its credit for ever."""
-        raise BadRequest(f"{self.path[:200]} answers piece by piece, which a stream cannot", hint="ask by HTTP")
+        """Raise BadRequest: an endless response would hold its credit forever."""
+        raise BadRequest(f"{self.path[:200]} has a streamed response", hint="request it over plain HTTP")
 
     def abort(self) -> None:
-        """Nothing has begun."""
+        """Do nothing, since no response has been started."""
 
 
 def serving(api: Application) -> Serve:
-    """Answers the calls of streams from `api`."""
+    """Return a stream handler that passes each request to `api`."""
 
     async def carry_out(stream: Stream, call_id: int, request: Request) -> None:
         try:
             answer = await api.answer(request)
-        except ConnectionError:  # as with a request of its own, the client hears nothing more
+        except ConnectionError:  # drop the connection, as for a plain HTTP request
             stream.cut()
             return
-        assert answer is not None, "`begin` refuses, so an answer is always whole"
+        assert answer is not None, "`begin` raises, so the response is never streamed"
         stream.answer(call_id, answer.status, answer.body)
 
     def serve(stream: Stream, asked: Asked) -> None:

@@ -1,10 +1,8 @@
-"""What travels on a client's stream: calls of the HTTP API, many in flight on one WebSocket.
+"""The wire format of client streams, which multiplex many API requests over one WebSocket.
 
-Owns: the wire types, their limits, encoding and checked decoding.  Must not know: sockets, tasks, or any route.
-
-The token travels in the upgrade request, as with any call.  The replica speaks first, a `Welcome`.  Then the client
-sends frames of calls and the replica frames of answers, in whatever order they are ready; all are MessagePack arrays.
-Every answer gives the client the credit back that its call took.
+The token travels in the upgrade request. The replica first sends a `Welcome`. The client then sends frames of requests,
+and the replica sends frames of responses in any order. All are MessagePack arrays. Each request takes one flow-control
+credit, which its response returns.
 """
 
 from __future__ import annotations
@@ -19,13 +17,13 @@ from raft.errors import ProtocolViolation
 STREAM_PATH = "/v1/stream"
 PROTOCOL_VERSION = 1
 FRAME_BYTES = 1 << 20
-"""A frame takes nothing more once it holds this much."""
+"""No more items are added to a frame once it reaches this size."""
 CALL_BYTES = 32
-"""What a call takes in a frame besides its target and body, at most."""
+"""The maximum encoding overhead of a request, excluding its target and body."""
 
 
 class Welcome(Struct, frozen=True, array_like=True):
-    """Who answers, who leads, and how much may be asked: calls without an answer, and bytes of one body."""
+    """The replica's first message: its ID, the leader, and the limits on requests in flight and on body size."""
 
     protocol: int
     node: str
@@ -35,7 +33,7 @@ class Welcome(Struct, frozen=True, array_like=True):
 
 
 class Asked(Struct, frozen=True, array_like=True, gc=False):
-    """One call: an HTTP request without its head.  `body` is empty where there is none."""
+    """An HTTP request without headers; `body` may be empty."""
 
     id: Annotated[int, Meta(ge=0, lt=1 << 62)]
     method: Annotated[str, Meta(max_length=16)]
@@ -44,7 +42,7 @@ class Asked(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Answered(Struct, frozen=True, array_like=True, gc=False):
-    """The answer to call `id`: an HTTP status and its body, a problem document from 400 on."""
+    """The response to request `id`. For a status of 400 or above, the body is a problem document."""
 
     id: int
     status: int
@@ -52,7 +50,7 @@ class Answered(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Answers(Struct, frozen=True, array_like=True, gc=False):
-    """A frame of answers, and who leads as far as this replica knows ("" = nobody)."""
+    """A frame of responses, with the current leader ("" if unknown)."""
 
     leader: str
     answers: list[Answered]
@@ -65,38 +63,38 @@ _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 
 
 def encode_calls(calls: list[tuple[int, str, str, bytes]]) -> bytes:
-    """Wire bytes of calls, each (id, method, target, body)."""
+    """Encode a frame of (id, method, target, body) requests."""
     return _encoder.encode(calls)
 
 
 def decode_calls(data: bytes) -> list[Asked]:
-    """Inverse of `encode_calls`; raises ProtocolViolation."""
+    """Decode a frame of requests; raises ProtocolViolation."""
     try:
         return _calls_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"a frame of {len(data)} bytes holds no calls: {error}") from None
+        raise ProtocolViolation(f"malformed request frame of {len(data)} bytes: {error}") from None
 
 
 def encode_answers(leader: str, answers: list[tuple[int, int, bytes]]) -> bytes:
-    """Wire bytes of answers, each (id, status, body)."""
+    """Encode a frame of (id, status, body) responses."""
     return _encoder.encode((leader, answers))
 
 
 def decode_answers(data: bytes) -> Answers:
-    """Inverse of `encode_answers`; raises ProtocolViolation."""
+    """Decode a frame of responses; raises ProtocolViolation."""
     try:
         return _answers_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ProtocolViolation(f"a frame of {len(data)} bytes holds no answers: {error}") from None
+        raise ProtocolViolation(f"malformed response frame of {len(data)} bytes: {error}") from None
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
-    """Wire bytes of a welcome."""
+    """Encode a welcome."""
     return _encoder.encode(welcome)
 
 
 def decode_welcome(data: bytes) -> Welcome:
-    """Inverse of `encode_welcome`; raises ProtocolViolation, also for another version."""
+    """Decode a welcome; raises ProtocolViolation if it is malformed or has another protocol version."""
     try:
         welcome = _welcome_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -1,11 +1,7 @@
-"""Streams of clients: many calls in flight on one WebSocket, answered in whatever order they are ready.
+"""The server side of client streams, which multiplex many API requests over one WebSocket.
 
-Owns: letting clients in, their credits, pace and patience, and one frame of answers a turn of the event loop.
-Must not know: what a call does.  Whoever serves gets each call at once and answers it whenever it can
-(`cluster.stream_requests` serves a route table).
-
-A client that sends more than it has credit for, or anything that is no frame of calls, is told why and disconnected.
-One that does not read what it asked for is cut.
+Responses that become ready in the same event loop iteration share a frame. A client is disconnected if it exceeds its
+credits, sends a malformed frame or stops reading.
 """
 
 from __future__ import annotations
@@ -36,30 +32,30 @@ from raft.errors import ProtocolViolation, SkerryError
 
 CLOSE_S = 0.2
 BURST_S = 0.1
-"""A client may be ahead of its pace by this much."""
+"""How far a client may burst ahead of its rate limit."""
 _TARGET_BYTES = 16 << 10
 
 
 class StreamLimits(Struct, frozen=True):
-    """Bounds of all streams of a port, and of each one."""
+    """Limits on the streams of one port."""
 
     streams_max: int = 256
     calls_max: int = 256
-    """Calls of one stream without an answer: its credits."""
+    """Requests in flight per stream: its flow-control credits."""
     calls_per_s_max: int = 20_000
-    """Pace of one stream; a faster client is read more slowly."""
+    """Rate limit per stream, enforced by reading more slowly."""
     body_bytes_max: int = 1 << 20
     idle_s: float = 75.0
-    """A stream on which nothing happened for this long is closed."""
+    """A stream is closed after this long without activity."""
     write_s: float = 10.0
-    """A client that takes nothing for this long is cut."""
+    """A client is disconnected if a write blocks for this long."""
 
 
 class Stream:
-    """One client's connection.
+    """One client's stream.
 
     Attributes:
-        authorization: the client's header, checked once; a route may need more.
+        authorization: The client's Authorization header, which each route checks for its own scope.
     """
 
     def __init__(
@@ -78,28 +74,28 @@ class Stream:
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def answer(self, call_id: int, status: int, body: bytes) -> None:
-        """Answer a call, once; goes nowhere when the client is gone."""
+        """Queue the response to a request. It is discarded if the client has disconnected."""
         self._answers.append((call_id, status, body))
         self._answers_bytes += len(body)
         if len(self._answers) == 1:
             self._bell.ring()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run what takes its time; it is cancelled when the client goes."""
+        """Run a task that is cancelled when the client disconnects."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
     def leader_changed(self) -> None:
-        """Tell the client, unless it knows."""
+        """Notify the client of the new leader."""
         self._bell.ring()
 
     def cut(self) -> None:
-        """End now."""
+        """Abort the connection."""
         self._channel.cut()
 
     async def run(self) -> None:
-        """Serve until the client goes; raises ProtocolViolation or ConnectionError."""
+        """Serve until the client disconnects; raises ProtocolViolation or ConnectionError."""
         sender = asyncio.get_running_loop().create_task(self._send())
         try:
             await self._receive()
@@ -116,9 +112,9 @@ class Stream:
             self._calls += len(calls)
             if not calls or self._calls > self._limits.calls_max:
                 raise ProtocolViolation(
-                    f"{self._calls} calls without an answer, at most {self._limits.calls_max} are allowed"
+                    f"{self._calls} requests in flight, but at most {self._limits.calls_max} are allowed"
                     if calls
-                    else "a frame without a call"
+                    else "empty request frame"
                 )
             for asked in calls:
                 serve(self, asked)
@@ -128,7 +124,7 @@ class Stream:
                 await asyncio.sleep(paid_until - now - BURST_S)
 
     async def _send(self) -> None:
-        """Send what is ready, a frame at a time; ends the stream when the client is idle, or does not read."""
+        """Send queued responses. Close the stream if the client is idle or stops reading."""
         try:
             while await self._bell.wait(self._limits.idle_s) or self._calls:
                 while self._answers or self._told != (self._leader() or ""):
@@ -143,7 +139,7 @@ class Stream:
             await self._channel.close("idle")
 
     def _take(self) -> list[tuple[int, int, bytes]]:
-        """The answers of the next frame; their calls' credits go back with them."""
+        """Remove the responses for the next frame from the queue, and return their credits."""
         taken, self._answers = self._answers, []
         if self._answers_bytes > FRAME_BYTES:
             end, size = 0, 0
@@ -159,18 +155,17 @@ class Stream:
 
 
 Serve = Callable[[Stream, Asked], None]
-"""Takes one call, at once, and has `Stream.answer` called for it, now or later."""
+"""Accepts a request without blocking, and arranges for `Stream.respond` to be called once for it."""
 
 
 class Streams:
-    """Accepts clients at ``/v1/stream``.
+    """Accepts client streams at ``/v1/stream``.
 
     Args:
-        node: who answers.
-        serve: takes each call.
-        authority: knows the tokens.
-        leader: who leads, as far as this replica knows.
-        limits: bounds.
+        node: This replica's ID.
+        serve: Handles each request.
+        authority: Checks tokens.
+        leader: Returns the current leader, if known.
     """
 
     def __init__(
@@ -193,26 +188,26 @@ class Streams:
         self._log = structlog.get_logger("streams")
 
     def sockets(self) -> dict[str, OnKnock]:
-        """Who answers knocks, by path."""
+        """Return the upgrade handlers by path."""
         return {STREAM_PATH: self.handle}
 
     def leader_changed(self) -> None:
-        """To be called whenever the known leader changed."""
+        """Notify all clients that the leader has changed."""
         for stream in self._open:
             stream.leader_changed()
 
     def close(self) -> None:
-        """Cut all streams."""
+        """Abort all streams."""
         for stream in list(self._open):
             stream.cut()
 
     async def handle(self, knock: Knock) -> Answer | None:
-        """The upgrade: check the token, then serve the stream to its end."""
+        """Authenticate an upgrade request, then serve the stream until it closes."""
         limits, authorization = self._limits, knock.header("Authorization")
         try:
             self._authority.check(authorization, Scope.READ)
             if len(self._open) >= limits.streams_max:
-                raise TooManyRequests("too many streams are open here", hint="close some, or ask another replica")
+                raise TooManyRequests("too many open streams", hint="close some, or use another replica")
             channel = await knock.accept(
                 frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
             )
@@ -220,7 +215,7 @@ class Streams:
             return self._refused(BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/client.md"))
         except SkerryError as error:
             return self._refused(error)
-        except ConnectionError:  # the client gave up meanwhile
+        except ConnectionError:  # the client disconnected
             return Answer(400)
         stream = Stream(channel, authorization, limits, self._serve, self._leader)
         self._open[stream] = None
@@ -232,7 +227,7 @@ class Streams:
         except ConnectionError:
             pass
         except ProtocolViolation as error:
-            self._log.warning("a client broke the protocol of streams", why=error.message, ip=knock.remote)
+            self._log.warning("stream protocol violation by a client", why=error.message, ip=knock.remote)
             await channel.close(error.message)
         finally:
             del self._open[stream]

@@ -1,13 +1,11 @@
-"""One trace: what every process of a cluster says that happened (DESIGN.md §10).
+"""Record a process's events with Lamport and hybrid logical clocks, and write them to JSONL files.
 
-Owns: the common fields, and the Lamport and hybrid logical clocks of this process.
-Must not know: what any kind of event means, where records go (`cluster.trace_writer` puts them into
-files), or how traces are read (`chaos`).
+Each line is ``{"i", "t", "n", "inc", "lc", "hlc", "k", …fields}``: index, time, node, incarnation, the two clocks and
+the event kind. Traces are merged by ``(hlc, n, inc, i)``. An event reference is ``n/inc/i``, and a message ID is
+``n/inc/counter``.
 
-A line is ``{"i", "t", "n", "inc", "lc", "hlc", "k", …fields}``.  Runs are merged by
-``(hlc, n, inc, i)``.  An event reference is ``n/inc/i``; a message id is ``n/inc/counter``,
-from a counter of its own.  After a kill the last unwritten events (at most about 50 ms) are
-missing: unknown, never evidence.
+A background thread writes the files, so SIGKILL loses up to 50 ms of events; a missing tail proves nothing. A full or
+failing disk never stops the process: events are dropped, and a note in the trace gives their number.
 """
 
 from __future__ import annotations
@@ -16,13 +14,14 @@ import asyncio
 from typing import Any, Protocol
 
 from cluster.clock import WallClock
+from cluster.security import TokenSource
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
 LEASES_DENSER = 20
-"""Renewals are recorded so many times as often as heartbeats: what was promised to whom decides how a run is judged."""
+"""Lease renewals are sampled this many times more often than heartbeats, because the checkers depend on them."""
 
 PROCESS_META: dict[str, Any] = {}
-"""Fields that every trace file of this process opens with; filled before anything starts (deliberate bugs in force)."""
+"""Extra fields for the first event of each trace file, such as active mutations. Set before startup."""
 
 CLOCK_SKEW_NS_MAX = 60 * 10**9
 """How far a received logical clock may be ahead of the local wall clock."""
@@ -31,55 +30,47 @@ _LOGICAL_BITS = 16
 _INCARNATION_BYTES = 4
 
 Record = tuple[int, int, int, int, str, dict[str, Any]]
-"""(i, Unix nanoseconds, Lamport, hybrid clock, kind, fields), as `Tracer.emit` makes them."""
+"""(index, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
 
 
 class Sink(Protocol):
-    """Where the records of one process go."""
+    """The destination of a process's trace records."""
 
     @property
     def lost(self) -> int:
-        """Records that nobody will ever read."""
+        """The number of records lost."""
         ...
 
     def put(self, record: Record) -> object:
-        """Take one record; returns something true when it is lost for want of room.  Never raises, never blocks."""
+        """Accept a record; return a true value if it was dropped. Never raises or blocks."""
         ...
 
     def flush(self, timeout_s: float) -> bool:
-        """Hand everything taken so far to whoever keeps it; False if that took too long."""
+        """Write out all accepted records; return False on timeout."""
         ...
 
     def close(self, timeout_s: float) -> None:
-        """Keep what was taken, and take no more."""
+        """Write out all accepted records and stop accepting more."""
         ...
 
 
 def lease_sample(heartbeat_sample: int) -> int:
-    """One in how many renewals is recorded, where one in `heartbeat_sample` heartbeats is; 0 = none."""
+    """Return N such that one in N lease renewals is traced; 0 for none."""
     return -(-heartbeat_sample // LEASES_DENSER)
 
 
-class TokenSource(Protocol):
-    """The part of `raft.protocols.Dice` that names an incarnation."""
-
-    def token(self, size_bytes: int) -> bytes:
-        """Unguessable bytes."""
-        ...
-
-
 def new_incarnation(dice: TokenSource) -> str:
-    """Eight hex digits that name one life of one process."""
+    """Generate an ID of eight hex digits for one run of a process."""
     return dice.token(_INCARNATION_BYTES).hex()
 
 
 def hybrid_floor(wall_ns: int) -> int:
-    """The lowest hybrid clock of a moment: its milliseconds, shifted."""
+    """Return the lowest hybrid clock value for a wall time."""
     return (wall_ns // 1_000_000) << _LOGICAL_BITS
 
 
 def opening(node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> dict[str, Any]:
-    """The meta event that a trace opens with; `wall_ns` from before its first event, so that it sorts first."""
+    """Build the meta event that starts a trace. `wall_ns` must precede the first event, so that it sorts first."""
     return {
         "i": 0,
         "t": round(wall_ns / 1e9, 6),
@@ -95,16 +86,14 @@ def opening(node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> 
 
 
 class Tracer:
-    """The trace of one process; satisfies `raft.protocols.Observer`.
-
-    Not thread-safe: it belongs to the event loop's thread.
+    """Records the events of one process; implements `raft.protocols.Observer`. Not thread-safe.
 
     Args:
-        node: id of this process in the trace (``n1``, ``a3``, ``proxy``).
-        sink: takes the records; None turns the trace off, and `emit` costs nothing.
-        clock: only its wall time is read.
-        incarnation: names this life of the process (`new_incarnation`).
-        heartbeat_sample: links trace one in this many heartbeats (0 = none).
+        node: The process's ID in the trace (``n1``, ``a3``, ``proxy``).
+        sink: Receives the records; None disables tracing.
+        clock: Only its wall time is used.
+        incarnation: Identifies this run of the process; see `new_incarnation`.
+        heartbeat_sample: Trace one in this many heartbeats; 0 for none.
     """
 
     def __init__(
@@ -131,7 +120,7 @@ class Tracer:
         self._rejected_clocks = 0
 
     def emit(self, kind: str, /, **fields: Any) -> str:
-        """Record one event and return its reference; "" while the trace is off.  Never raises, never blocks."""
+        """Record an event and return its reference, or "" if it was not recorded. Never raises or blocks."""
         if not self.enabled:
             return ""
         index = self._events + 1
@@ -143,22 +132,24 @@ class Tracer:
         return self._prefix + str(index)
 
     def stamp_send(self) -> tuple[str, int, int]:
-        """A message id and the clocks to send along; the caller emits "send" with it."""
+        """Return (message ID, Lamport clock, hybrid clock) for an outgoing message. The caller emits the "send"
+        event.
+        """
         self._messages += 1
         self._lamport += 1
         return self._prefix + str(self._messages), self._lamport, self._tick(self._wall_ns())
 
     def stamp_number(self) -> int:
-        """The counter part of the next message id: for links, which know node and incarnation already."""
+        """Allocate the counter part of a message ID. Links send only this part."""
         self._messages += 1
         return self._messages
 
     def message_id(self, counter: int) -> str:
-        """The message id of a counter from `stamp_number`."""
+        """Return the full message ID for a counter."""
         return self._prefix + str(counter)
 
     def clocks(self) -> tuple[int, int]:
-        """(Lamport, hybrid) clocks after everything emitted so far."""
+        """Return the current (Lamport, hybrid) clocks."""
         return self._lamport, self._hlc
 
     def observe(self, lc: int, hlc: int) -> None:
@@ -183,33 +174,33 @@ class Tracer:
 
     @property
     def dropped(self) -> int:
-        """Events lost so far, to a full buffer or a full disk."""
+        """The number of events lost to a full buffer or disk."""
         return self._sink.lost if self._sink is not None else 0
 
     def flush(self, timeout_s: float = 5.0) -> bool:
-        """Block until everything emitted so far is handed on, to the kernel say; False if that took too long."""
+        """Block until all emitted events are written out; return False on timeout."""
         return self._sink is None or self._sink.flush(timeout_s)
 
     def close(self, timeout_s: float = 5.0) -> None:
-        """Hand on what is left; later events are ignored."""
+        """Write out the remaining events and ignore later ones."""
         if self._sink is not None:
             self.enabled = False
             self._sink.close(timeout_s)
 
     async def run(self) -> None:
-        """Keep until cancelled, then write what is left; for a TaskGroup."""
+        """Wait until cancelled, then close the tracer. Meant to run in a TaskGroup."""
         try:
             await asyncio.get_running_loop().create_future()
         finally:
             self.close()
 
     def _tick(self, wall_ns: int) -> int:
-        """Advance the hybrid clock: never below the wall's milliseconds, always above its last value."""
+        """Advance the hybrid clock past its last value, and at least to the wall time."""
         physical = (wall_ns // 1_000_000) << _LOGICAL_BITS
         self._hlc = physical if physical > self._hlc else self._hlc + 1
         return self._hlc
 
 
 def _nowhere(record: Record) -> bool:
-    """The sink of a trace that is off."""
+    """Drop a record; used when tracing is disabled."""
     return True

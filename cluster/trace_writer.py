@@ -1,14 +1,3 @@
-"""Trace records as lines of files, written by a thread.
-
-Owns: the buffer between the event loop and the thread, encoding, file names, rolling by size, and what
-happens when the disk refuses.  Must not know: the event loop, the clocks, or what the events mean.
-
-A full or broken disk never stops the process: lines are dropped and counted, one warning is
-logged an episode, and the first lines that fit again are preceded by a note with the count.
-A line is never left torn in the middle of a file: a short write is cut back off.
-Of a process that runs for long only the newest files are kept; each new one then says how much is missing.
-"""
-
 from __future__ import annotations
 
 import os
@@ -25,25 +14,25 @@ from cluster.trace import HEARTBEAT_SAMPLE_DEFAULT, PROCESS_META, Record, Tracer
 
 ROLL_BYTES_DEFAULT = 64 << 20
 FILES_MAX = 16
-"""Of one process: a disk that the log shares must not fill up with its trace."""
+"""Files kept per process, so that the trace cannot fill a disk shared with the Raft log."""
 BUFFER_EVENTS_MAX = 65_536
-"""Events waiting for the thread; more are dropped and counted in a note."""
+"""Events buffered for the writer thread. More are dropped and counted."""
 FLUSH_INTERVAL_S = 0.05
 CHUNK_EVENTS = 512
-"""Encoded at once; the interpreter lock is released between chunks."""
+"""Events encoded per write. The GIL is released between chunks."""
 
 COMMON_FIELDS = frozenset({"i", "t", "n", "inc", "lc", "hlc", "k"})
-"""An event's own field of such a name gets an underscore behind it."""
+"""An event field with one of these names gets a trailing underscore."""
 _SECRET_FIELDS = ("token", "authorization", "password", "secret")
 
 
 def _plain(value: Any) -> Any:
-    """What msgspec cannot encode becomes its text: an odd field must not lose the event."""
+    """Encode an unsupported value as its string, so that the event is not lost."""
     return str(value)
 
 
 class LineEncoder:
-    """Records of one process as lines of JSON."""
+    """Encodes the records of one process as JSON lines."""
 
     def __init__(self, node: str, incarnation: str) -> None:
         self._node = node
@@ -51,14 +40,15 @@ class LineEncoder:
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
 
     def opening(self, wall_ns: int, meta: dict[str, Any]) -> bytes:
-        """The first line."""
+        """Encode the meta event that starts each file."""
         return self._encoder.encode(opening(self._node, self._incarnation, wall_ns, meta)) + b"\n"
 
     def line(self, record: Record) -> bytes:
-        """One event; a field that cannot be encoded appears as its text, a secret as stars."""
+        """Encode one event, masking secrets."""
         index, wall_ns, lamport, hlc, kind, fields = record
         for name in _SECRET_FIELDS:
-            if name in fields and not isinstance(fields[name], int):  # a fencing token is one, and checkers compare it
+            # an integer is a fencing token, which the checkers need
+            if name in fields and not isinstance(fields[name], int):
                 fields = {**fields, name: "***"}
         line: dict[str, Any] = {
             "i": index,
@@ -79,18 +69,15 @@ class LineEncoder:
 
 
 class TraceWriter:
-    """The files of one process's trace; satisfies `cluster.trace.Sink`.
+    """Writes a process's trace to rotating files from a background thread; implements `Sink`.
 
-    `put` belongs to the event loop's thread.  The writer's thread takes records from the other end of a deque,
-    whose single appends and pops are atomic.
+    Call `put` only from the event loop's thread. The threads share a deque, whose appends and pops are atomic.
 
     Args:
-        directory: created if absent.
-        node: first part of the file names.
-        incarnation: second part: ``<node>-<inc>.jsonl``, then ``<node>-<inc>.1.jsonl`` …
-        roll_bytes: a file this large is followed by the next one; the newest `FILES_MAX` are kept.
-        started_wall_ns: a wall time before the first record's.
-        meta: fields of the event that opens each file (seed, backend, scenario, nodes …).
+        directory: Created if missing. Files are named ``<node>-<inc>.jsonl``, ``<node>-<inc>.1.jsonl``, and so on.
+        roll_bytes: File size at which a new file is started. The newest `FILES_MAX` are kept.
+        started_wall_ns: A wall time before the first record.
+        meta: Fields of the first event in each file, such as seed and scenario.
     """
 
     def __init__(
@@ -114,7 +101,7 @@ class TraceWriter:
         self._unwritten = 0
         self._fd: int | None = None
         self._file_number = 0
-        self._begins: deque[int] = deque(maxlen=FILES_MAX)  # number of the first event in each file that is kept
+        self._begins: deque[int] = deque(maxlen=FILES_MAX)  # index of the first event in each retained file
         self._size = 0
         self._failing = False
         self._reported = 0
@@ -126,16 +113,16 @@ class TraceWriter:
         self._thread = threading.Thread(target=self._run, name="trace-writer", daemon=True)
 
     def start(self) -> None:
-        """Begin writing."""
+        """Start the writer thread."""
         self._thread.start()
 
     @property
     def lost(self) -> int:
-        """Records lost so far, for lack of room in the buffer or on the disk."""
+        """The number of records lost to a full buffer or disk."""
         return self._dropped + self._unwritten
 
     def put(self, record: Record) -> bool:
-        """Take one record; True when it is lost, because too many wait."""
+        """Buffer a record; return True if it was dropped because the buffer is full."""
         if len(self._buffer) >= BUFFER_EVENTS_MAX:
             self._dropped += 1
             return True
@@ -143,7 +130,7 @@ class TraceWriter:
         return False
 
     def flush(self, timeout_s: float) -> bool:
-        """Wait until all records taken so far are written or lost; False on time-out."""
+        """Wait until all buffered records are written or lost; return False on timeout."""
         if not self._thread.is_alive():
             return False
         with self._written:
@@ -153,7 +140,7 @@ class TraceWriter:
             return self._written.wait_for(lambda: self._done >= ticket, timeout_s)
 
     def close(self, timeout_s: float) -> None:
-        """Write what waits and end the thread."""
+        """Write the buffered records and stop the thread."""
         self._closing = True
         self._wake.set()
         if self._thread.is_alive():
@@ -163,7 +150,7 @@ class TraceWriter:
         while True:
             self._wake.wait(FLUSH_INTERVAL_S)
             self._wake.clear()
-            closing = self._closing  # read before the records: what comes after it is not ours
+            closing = self._closing  # read before draining, so that nothing buffered before close() is missed
             asked = self._asked
             self._drain()
             with self._written:
@@ -184,7 +171,7 @@ class TraceWriter:
             self._write(records[start : start + CHUNK_EVENTS])
 
     def _gap_note(self, following: Record, missing: int) -> Record:
-        """A note just before `following`, with its clocks and an `i` of 0 (it is no event of the process)."""
+        """Build a note about lost events, with the clocks of `following` and index 0."""
         _, wall_ns, lamport, hlc, _, _ = following
         return (0, wall_ns, lamport, hlc, "note", {"text": f"{missing} events are missing here", "dropped": missing})
 
@@ -201,7 +188,7 @@ class TraceWriter:
             self._failing = False
 
     def _append(self, data: bytes) -> None:
-        """Write whole lines or nothing; raises OSError."""
+        """Write all of `data`, or truncate the partial write and raise OSError."""
         assert self._fd is not None
         try:
             written = 0
@@ -213,7 +200,7 @@ class TraceWriter:
         self._size += len(data)
 
     def _open_next(self, begin: int) -> None:
-        """Begin the file of event `begin` and those after it; the oldest one makes room for it."""
+        """Start a new file whose first event is `begin`, deleting the oldest file if needed."""
         self._close_file()
         self._directory.mkdir(parents=True, exist_ok=True)
         line = self._first_line
@@ -224,7 +211,7 @@ class TraceWriter:
         if os.write(fd, line) != len(line):
             os.ftruncate(fd, 0)
             os.close(fd)
-            raise OSError(28, "no room for the first line")
+            raise OSError(28, "no space for the first line")
         self._fd, self._size = fd, len(line)
         self._file_number += 1
         self._begins.append(begin)
@@ -233,7 +220,7 @@ class TraceWriter:
         return self._directory / f"{self._name}{f'.{number}' if number else ''}.jsonl"
 
     def _removal_note(self, removed: int) -> bytes:
-        """A note with the clocks of the file's first line: all files that said so before may be gone, too."""
+        """Encode a note that counts all events deleted so far; the files with earlier notes may be gone too."""
         wall_ns, text = self._started_wall_ns, f"the first {removed} events were removed with their files"
         return self._encoder.line((0, wall_ns, 0, hybrid_floor(wall_ns), "note", {"text": text, "dropped": removed}))
 
@@ -250,7 +237,7 @@ class TraceWriter:
             "trace events are being dropped",
             directory=str(self._directory),
             error=str(error),
-            hint="free disk space or point trace.dir elsewhere; the process runs on without its trace",
+            hint="free disk space or point trace.dir elsewhere; the process keeps running without a trace",
         )
 
 
@@ -264,9 +251,9 @@ def file_tracer(
     heartbeat_sample: int = HEARTBEAT_SAMPLE_DEFAULT,
     meta: dict[str, Any] | None = None,
 ) -> Tracer:
-    """A tracer whose records go to files in `directory`; None turns the trace off.
+    """Create a tracer that writes to `directory`; None disables tracing.
 
-    The files open with `meta` and what `PROCESS_META` says of this process.
+    Each file starts with the fields of `meta` and `PROCESS_META`.
     """
     if directory is None:
         return Tracer(node, None, clock, incarnation=incarnation, heartbeat_sample=heartbeat_sample)

@@ -1,9 +1,4 @@
-"""Links: everything replicas say to each other (DESIGN.md §3, Transport).
-
-Owns: one outgoing link a peer, the gate for incoming ones, and where received items go.
-Must not know: how a link is kept (`cluster.links`), admitted (`cluster.inbound`) or encoded
-(`cluster.framing`), nor what consensus or a request means.
-"""
+"""`PeerTransport`, the entry point for replica-to-replica traffic: manages all links and dispatches received items."""
 
 from __future__ import annotations
 
@@ -27,16 +22,14 @@ from raft.protocols import Clock, Dice
 
 SWEEP_S = 1.0
 STRANGERS_MAX = 16
-"""Replicas of the same cluster that dial us, and that we do not know yet, to whom answers are sent."""
+"""Cap on the number of links, above which none is opened to a replica that dials us but is not yet a known member."""
 REQUESTS_MAX_DEFAULT = 256
 
 
 class LinkIdentity(Struct, frozen=True):
-    """Who this replica is to its peers.
+    """This replica's identity as presented to peers.
 
-    `cluster_id` is asked anew for every hello: "" until the cluster is formed.  So are its `generation`, and `retired`:
-    the stores that were replaced, whose hellos are refused.  `address` is where peers reach us.  `understands` is as in
-    `framing.Hello`.
+    The callables are evaluated for every handshake, because their values change. See `Identity` for the fields.
     """
 
     node: str
@@ -50,7 +43,7 @@ class LinkIdentity(Struct, frozen=True):
 
 
 class PeerStatus(Struct, frozen=True):
-    """One peer as its links show it.  Ages and round trips in milliseconds; None = never."""
+    """The state of the links to and from one peer. An age or round-trip time of None means never measured."""
 
     peer: str
     address: str
@@ -67,29 +60,22 @@ class PeerStatus(Struct, frozen=True):
 
 
 class Links:
-    """Replica to replica; satisfies `raft.protocols.Transport`.
+    """Carries Raft messages and RPCs between replicas; implements `raft.protocols.Transport`.
 
-    One WebSocket for each directed pair: we send on the link that we dial, and hear on the links that peers
-    dial (`sockets`).  Answers to requests come back on the reverse link, so each direction can be cut alone.
+    Each directed pair of replicas has one WebSocket. A replica sends only on links that it dialed, so each direction
+    can fail independently.
 
     Args:
-        identity: who we are.
-        peers: replica id to ``host:port``, as `know` takes them.
-        token: the link token that everybody must show.
-        tracer: send, recv, drop and conn events go there.
-        clock: deadlines.
-        dice: jitter.
-        deliver: takes each consensus message, after its sender and before the store that the sender's hello named;
-            must not block.
-        serve: carries out a peer's request (sender, method, body); a SkerryError it raises reaches the asker
-            as PeerError with the same code, hint, retryable and outcome.
-        network: what carries the links.
-        gone: told of a peer whose process has ended, as far as can be told: its links closed, and its machine says that
-            nobody listens.  May be told again, and may be wrong.
-        requests_max: peers' requests in progress at once.
-        ping_ns: between proofs that a link is alive.
-        routine: methods that are asked all the time, whose calls the trace samples.
-        refused: told when a peer refuses our hello: (peer, code).
+        peers: Maps replica IDs to ``host:port``; see `set_peers`.
+        token: The link token that every dialer must present.
+        deliver: Called with (sender, Raft message, sender's store ID). Must not block.
+        serve: Handles an RPC: (sender, method, body) -> body. A SkerryError reaches the caller as a PeerError.
+        on_peer_down: Called when a peer's process appears to have exited: its links are closed and its port refuses
+            connections. It may be called repeatedly, and may be wrong.
+        requests_max: Limit on concurrent incoming RPCs.
+        ping_ns: The interval between pings.
+        sampled_methods: Frequent RPC methods, which are traced by sampling.
+        on_rejected: Called with (peer, code) when a peer rejects our handshake.
     """
 
     def __init__(
@@ -110,7 +96,7 @@ class Links:
         routine: Collection[str] = (),
         refused: Callable[[str, str], None] = lambda peer, code: None,
     ) -> None:
-        assert token, "links never run without a token"
+        assert token, "a link token is required"
         self._identity = identity
         self._addresses: dict[str, str] = {}
         self._tracer = tracer
@@ -144,12 +130,12 @@ class Links:
         self.know(peers)
 
     def know(self, replicas: Mapping[str, str]) -> None:
-        """These are the replicas from now on: id to ``host:port``; our own id is left out.
+        """Replace the set of peers, given as replica ID to ``host:port``. The local ID is ignored.
 
-        One without an address is reached where its own hello says that it listens.  Who is one no more is answered
-        as long as it dials us.
+        A peer without an address is dialed at the address that it advertises. A removed peer still gets responses while
+        it stays connected.
         """
-        self._addresses.clear()  # the gate reads it
+        self._addresses.clear()  # mutate in place: the acceptor holds a reference
         self._addresses |= {peer: replicas[peer] for peer in sorted(replicas) if peer != self._identity.node}
         self._forget_strangers()
         for peer, address in self._addresses.items():
@@ -157,23 +143,23 @@ class Links:
                 self._reach(peer, address)
 
     def address(self, peer: str) -> str:
-        """Where a replica is dialled; "" while that is not known."""
+        """Return the address at which a peer is dialed, or "" if unknown."""
         link = self._links.get(peer)
         return link.address if link is not None else self._addresses.get(peer, "")
 
     def send(self, to: str, message: Message) -> None:
-        """Queue a consensus message; never blocks, drops when there is no link or no room."""
+        """Queue a Raft message without blocking. It is dropped if the link is down or the queue is full."""
         link = self._links.get(to)
         if link is not None:
             link.send(message)
 
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
-        """Ask a peer and wait for its answer.
+        """Send an RPC to a peer and return the response body.
 
         Raises:
-            PeerNotReached: it was certainly not sent (outcome ``not-done``).
-            PeerUnreachable: it was sent, and no answer came (outcome ``unknown``).
-            PeerError: the peer answered with an error.
+            PeerNotReached: The request was definitely not sent (outcome ``not-done``).
+            PeerUnreachable: The request was sent but no response arrived (outcome ``unknown``).
+            PeerError: The peer responded with an error.
         """
         link = self._links.get(to)
         if link is None:
@@ -181,12 +167,12 @@ class Links:
         return await self._calls.request(link, method, body, timeout_s=timeout_s)
 
     def sockets(self) -> dict[str, OnKnock]:
-        """What the link port must serve for peers to reach us."""
+        """Return the upgrade handlers that the link port must serve."""
         return {LINK_PATH: self._gate.handle}
 
     async def run(self) -> None:
-        """Dial every peer and keep the links, until cancelled or closed."""
-        assert not self._running, "links run once"
+        """Keep links to all peers connected until cancelled or closed."""
+        assert not self._running, "the transport can only run once"
         self._running = True
         try:
             async with self._network.client() as client:
@@ -199,22 +185,22 @@ class Links:
             self._stopped.set()
 
     async def close(self) -> None:
-        """End `run` and every link, in order."""
+        """Close all links and wait for `run` to return."""
         self._stopping.ring()
         if self._running:
             await self._stopped.wait()
 
     def linked_peers(self) -> list[str]:
-        """Peers that we have a link to, by id."""
+        """Return the sorted IDs of peers with an open outbound link."""
         return [peer for peer in self._addresses if peer in self._links and self._links[peer].session is not None]
 
     def understood(self) -> dict[str, int]:
-        """What the peers understand that have a link to us (`framing.Hello`), by id."""
+        """Return the command version advertised by each peer that has an inbound link."""
         told = {peer: self._gate.understands(peer) for peer in self._addresses}
         return {peer: version for peer, version in told.items() if version is not None}
 
     def proven_peers(self, within_ns: int) -> list[str]:
-        """Peers with links both ways, and ours proved within the last `within_ns`; by id."""
+        """Return the sorted IDs of peers that are linked in both directions and sent a pong in the last `within_ns`."""
         now_ns, found = self._clock.now_ns(), []
         for peer in self.linked_peers():
             session, heard_ns = self._links[peer].session, self._gate.heard_ns(peer)
@@ -228,7 +214,7 @@ class Links:
         return found
 
     def peers_status(self) -> list[PeerStatus]:
-        """Every peer, by id."""
+        """Return the status of every peer, sorted by ID."""
         return [self._peer_status(peer) for peer in self._addresses]
 
     async def _run_links(self) -> None:
@@ -244,7 +230,7 @@ class Links:
                 task.cancel()
 
     def _reach(self, peer: str, address: str) -> None:
-        """Dial `peer` there from now on."""
+        """Create the link to `peer`, or update its address."""
         link = self._links.get(peer)
         if link is not None:
             link.moved(address)
@@ -256,31 +242,31 @@ class Links:
             self._start(link)
 
     def _start(self, link: PeerLink) -> None:
-        assert self._group is not None, "a link runs while the links do"
+        assert self._group is not None, "the transport is not running"
         name = f"link {self._identity.node}~{link.peer}"
         self._tasks[link.peer] = self._group.create_task(link.run(), name=name)
 
     def _forget_strangers(self) -> None:
-        """Dial nobody any more who is no replica, and does not dial us."""
+        """Drop the links to non-members that are no longer connected to us."""
         for peer in [peer for peer in self._links if peer not in self._addresses and self._gate.count(peer) == 0]:
             del self._links[peer]
             task = self._tasks.pop(peer, None)
             if task is not None:
                 task.cancel()
-                self._calls.fail(peer, "it is no replica any more")
+                self._calls.fail(peer, "it is no longer a member")
 
     def _met(self, peer: str, address: str) -> None:
-        """A replica dialled us: where nothing better is known, it is answered at the address that it gave."""
+        """Dial a connecting peer back at its advertised address, unless its address is already known."""
         known = bool(self._addresses.get(peer))
         if address and not known and (peer in self._addresses or len(self._links) < STRANGERS_MAX):
             self._reach(peer, address)
 
     def _received(self, inbound: Inbound, item: Item, size_bytes: int) -> None:
-        """Where every decoded item goes, most frequent first."""
+        """Dispatch a received item, testing the most frequent types first."""
         peer = inbound.peer
         link = self._links.get(peer)
         if link is None:
-            return  # the gate admits only peers
+            return  # no link to respond on
         if isinstance(item, Consensus):
             if item.counter:
                 link.trace.received(item.message, f"{peer}/{inbound.incarnation}/{item.counter}", size_bytes)
@@ -303,7 +289,7 @@ class Links:
             self._calls.answered(inbound.peer, call)
 
     def _look_for(self, peer: str) -> None:
-        """One direction has ended: is the other one gone, too?"""
+        """Report a peer as down if both directions are closed and its port refuses connections."""
         link = self._links.get(peer)
         if link is not None and link.absent and not self._gate.count(peer):
             self._gone(peer)

@@ -1,19 +1,14 @@
-"""How traffic with one peer appears in the trace: send, recv, drop and conn events.
+"""Trace the traffic with one peer as send, recv, drop and conn events.
 
-Owns: the names of message types, what is sampled, and the fields of these events.
-Must not know: sockets or queues.
-
-Heartbeats (an empty Append, and its reply) and routine calls are sampled: one in `Tracer.heartbeat_sample`, the first
-included.  The sender decides; a message that it did not number is not recorded by the receiver either, so a
-send without its recv always means a loss.  Dropped messages are always recorded.
+Heartbeats and frequent RPCs are sampled. The sender numbers the messages that it traces, and the receiver traces only
+numbered messages, so a send without a recv always means a loss. Dropped messages are always traced.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from cluster.framing import Answer, Failure, Request, counter_in
-from cluster.outbox import Call
+from cluster.framing import Answer, Call, Failure, Request, counter_in
 from cluster.trace import Tracer
 from raft.messages import (
     Admission,
@@ -36,16 +31,16 @@ from raft.messages import (
 )
 
 REFUSED_REPEAT_NS = 5_000_000_000
-"""The same reason of a failing dial is recorded again only after this long."""
+"""Minimum interval between two trace events for the same dial failure."""
 
 TYPE_NAMES: dict[type, str] = {
     Append: "append",
     AppendReply: "append-reply",
     VoteRequest: "vote-request",
     VoteReply: "vote-reply",
-    FoundingQuestion: "founding-question",
-    FoundingAnswer: "founding-answer",
-    Founding: "founding",
+    FoundingQuestion: "bootstrap-request",
+    FoundingAnswer: "bootstrap-response",
+    Founding: "bootstrap",
     JoinRequest: "join-request",
     Admission: "admission",
     SnapshotChunk: "snapshot-chunk",
@@ -59,7 +54,7 @@ TYPE_NAMES: dict[type, str] = {
 
 
 def describe(message: Message) -> dict[str, Any]:
-    """Type, and term and index where the message has them."""
+    """Return the trace fields of a message: its type, and its term and index if it has them."""
     name = TYPE_NAMES[type(message)]
     if isinstance(message, Append):
         return {"type": name, "term": message.term, "index": message.prev_index + len(message.entries)}
@@ -83,7 +78,7 @@ def describe(message: Message) -> dict[str, Any]:
 
 
 class WireTrace:
-    """The events of one peer."""
+    """Emits the trace events for one peer."""
 
     __slots__ = ("_beats", "_match", "_peer", "_refused_ns", "_refused_why", "_tracer", "dropped")
 
@@ -97,30 +92,30 @@ class WireTrace:
         self._refused_ns = 0
 
     def number(self, message: Message) -> int:
-        """The counter of this message, or 0 when it is not to be recorded."""
+        """Allocate a trace counter for the message, or return 0 if it is not traced."""
         tracer = self._tracer
         if not tracer.enabled or (self._is_heartbeat(message) and not self.sampled()):
             return 0
         return tracer.stamp_number()
 
     def sent(self, message: Message, counter: int, size_bytes: int) -> None:
-        """A numbered message goes out."""
+        """Trace an outgoing Raft message."""
         self._tracer.emit(
             "send", m=self._tracer.message_id(counter), to=self._peer, bytes=size_bytes, **describe(message)
         )
 
     def received(self, message: Message, message_id: str, size_bytes: int) -> None:
-        """A numbered message came in."""
+        """Trace an incoming Raft message."""
         self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **describe(message))
 
     def drop(self, message: Message, why: str) -> None:
-        """A message was thrown away here, unsent: ``down``, ``full`` or ``reset``."""
+        """Trace a message that was dropped before sending; `why` is ``down``, ``full`` or ``reset``."""
         self.dropped += 1
         if self._tracer.enabled:
             self._tracer.emit("drop", to=self._peer, why=why, **describe(message))
 
     def sent_call(self, call: Call, size_bytes: int) -> None:
-        """A request or answer goes out.  Answers are numbered by the side that made them."""
+        """Trace an outgoing request or response, if it is sampled."""
         tracer = self._tracer
         counter = counter_of(call)
         if not tracer.enabled or not counter:
@@ -128,24 +123,24 @@ class WireTrace:
         tracer.emit("send", m=tracer.message_id(counter), to=self._peer, bytes=size_bytes, **_describe_call(call))
 
     def received_call(self, call: Call, message_id: str, size_bytes: int) -> None:
-        """A numbered request or answer came in."""
+        """Trace an incoming request or response."""
         if self._tracer.enabled:
             self._tracer.emit("recv", m=message_id, fr=self._peer, bytes=size_bytes, **_describe_call(call))
 
     def connection(self, what: str, why: str) -> None:
-        """The link was opened, reset or closed."""
+        """Trace that the link was opened, reset or closed."""
         self._refused_why = ""
         self._tracer.emit("conn", peer=self._peer, what=what, why=why)
 
     def connection_refused(self, why: str, now_ns: int) -> None:
-        """A dial failed; repeats of the same reason are thinned out."""
+        """Trace a failed dial, rate-limiting repeats of the same reason."""
         if why == self._refused_why and now_ns - self._refused_ns < REFUSED_REPEAT_NS:
             return
         self._refused_why, self._refused_ns = why, now_ns
         self._tracer.emit("conn", peer=self._peer, what="refused", why=why)
 
     def _is_heartbeat(self, message: Message) -> bool:
-        """An empty Append, or an acceptance that reports nothing new."""
+        """Return whether the message is an empty Append, or a successful reply with an unchanged match index."""
         if isinstance(message, Append):
             return not message.entries
         if isinstance(message, AppendReply) and message.accepted:
@@ -155,14 +150,14 @@ class WireTrace:
         return False
 
     def sampled(self) -> bool:
-        """Whether this one of many alike is recorded: one in `Tracer.heartbeat_sample`, the first included."""
+        """Return True for one in `Tracer.heartbeat_sample` calls, starting with the first."""
         every = self._tracer.heartbeat_sample
         self._beats += 1
         return every > 0 and self._beats % every == 1 % every
 
 
 def counter_of(call: Call) -> int:
-    """The message counter of a request or answer; 0 = it is outside the sample."""
+    """Return the trace counter of a request or response; 0 if it is not traced."""
     if isinstance(call, Request):
         return 0 if call.quiet else counter_in(call.id)
     return call.counter

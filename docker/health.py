@@ -1,11 +1,11 @@
 #!/usr/bin/env -S python3 -I -S
-"""The health checks of the containers; exits 0 when it is well.
+"""Container health checks. Exits 0 when healthy.
 
-``health replica``: this replica knows a leader and has applied all that it knows to be committed (GET /readyz).
-``health node ID ADDRESS…``: a replica at one of the addresses says that node ID is ready and its session held.
-``health proxy``: the chaos proxy serves.
+- ``health replica``: the replica knows a leader and has applied all committed entries (GET /readyz).
+- ``health node ID ADDRESS…``: a replica at one of the addresses reports node ID as ready and connected.
+- ``health proxy``: the chaos proxy responds.
 
-It runs every few seconds in every container, so it imports nothing of ours.
+This runs every few seconds in every container, so it does not import Skerry.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ CHAOS_API = "127.0.0.1:8474"
 
 
 def get(address: str, path: str) -> bytes | None:
-    """The body of an answer with status 200, else None; says why."""
+    """Return the body of a 200 response. Otherwise print the error and return None."""
     host, _, port = address.rpartition(":")
     with open(os.environ.get("SKERRY_CREDENTIALS", "/run/skerry") + "/token", encoding="ascii") as file:
         token = file.read().strip()
@@ -44,7 +44,7 @@ def get(address: str, path: str) -> bytes | None:
 
 
 def node_is_well(node: str, addresses: list[str]) -> bool:
-    """Whether some replica calls the node ready and knows who holds its session."""
+    """Return whether any replica reports the node as ready and as having a session."""
     for address in addresses:
         if body := get(address, f"/v1/nodes/{node}?stale=true"):
             found = json.loads(body)
@@ -55,7 +55,7 @@ def node_is_well(node: str, addresses: list[str]) -> bool:
 
 
 def main(arguments: list[str]) -> int:
-    """Check what the first argument names; the exit code."""
+    """Run the check named by the first argument and return the exit code."""
     match arguments:
         case ["replica"]:
             well = get(API, "/readyz") is not None

@@ -1,1 +1,4 @@
-"""Consensus: elections, replication and durability.  Imports nothing of ours."""
+"""Raft consensus: leader election, log replication and durable storage. Imports no other Skerry package.
+
+A bare "§" cites the extended Raft paper; "dissertation §" cites Ongaro's dissertation.
+"""

@@ -1,8 +1,3 @@
-"""One deadline on an injected timer, cheap to move.
-
-Owns: not re-arming when it is not needed.  Must not know: event loops, or what the deadline is for.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -17,19 +12,19 @@ class Handle(Protocol):
     """A pending timer."""
 
     def cancel(self) -> None:
-        """Do not ring."""
+        """Cancel the timer."""
         ...
 
 
 class Alarm:
-    """Calls `ring` at or after the earliest deadline that was set.
+    """A timer that calls `callback` at or after the earliest deadline that was set.
 
-    A deadline that moves away leaves the timer as it is: it rings early, and `ring` sets the next one.
-    For a heartbeat that moves an election deadline 25 times a second that is one comparison.
+    Moving the deadline later does not reset the underlying timer. It fires early, and `callback` sets the next
+    deadline. This makes frequent moves, such as one per heartbeat, cost a single comparison.
 
     Args:
-        call_later: starts a timer: seconds, function.
-        ring: called with the alarm unset.
+        call_later: Starts a timer, given a delay in seconds and a function.
+        callback: Called after the timer has been cleared.
     """
 
     def __init__(
@@ -42,7 +37,7 @@ class Alarm:
         self.deadline_ns = 0
 
     def at(self, deadline_ns: int) -> None:
-        """Ring no later than this deadline, as far as the timer allows."""
+        """Make the timer fire no later than `deadline_ns`."""
         if self._handle is not None:
             if self.deadline_ns <= deadline_ns:
                 return
@@ -52,7 +47,7 @@ class Alarm:
         self._handle = self._call_later(delay_s, self._rings)
 
     def cancel(self) -> None:
-        """Unset it."""
+        """Clear the timer."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None

@@ -1,6 +1,7 @@
-"""Committed entries on their way into the state machine, a slice at a time.
+"""Drive the replicated state machine: apply committed entries, take and restore snapshots, and compute digests.
 
-Owns: order, and how much is applied before the event loop gets its turn.  Must not know: what applying does.
+Entries are applied on the event loop in short batches. Snapshot files and digests are handled as jobs in background
+threads.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from raft.messages import Entry
 from raft.protocols import Clock, StateMachine
 
 SLICE_NS = 1_000_000
-"""A slice aims to stay below this."""
+"""Target duration of one batch."""
 _ENTRIES_MAX = 1024
 _ENTRIES_FIRST = 32
 
 
 class Applier:
-    """Feeds one state machine.
+    """Apply committed entries in batches that are short enough not to block the event loop.
 
     Attributes:
-        index: last entry applied.
-        held: nothing is applied until a state is restored.
-        waiting: whether anything committed is to be applied now.
+        index: Index of the last applied entry.
+        paused: Nothing is applied until a snapshot is restored.
+        has_work: Whether committed entries are ready to be applied.
     """
 
     def __init__(self, machine: StateMachine, clock: Clock, stop_every: int) -> None:
-        """At multiples of `stop_every` a slice ends, so that the state can be looked at there."""
+        """End a batch at every multiple of `stop_every`, so that a digest can be taken there."""
         self.index = 0
         self.held = self.waiting = False
         self._stop_every = stop_every
@@ -40,24 +41,24 @@ class Applier:
         self._size = _ENTRIES_FIRST
 
     def add(self, effect: Apply) -> None:
-        """Take entries that were committed; entries of every kind go to the machine, which answers each."""
+        """Queue committed entries. The state machine receives entries of every kind."""
         if effect.entries:
             self._queue.append(effect.entries)
             self.waiting = not self.held
 
     def hold(self) -> None:
-        """Apply nothing more to this state."""
+        """Stop applying entries until a snapshot is restored."""
         self.held, self.waiting = True, False
 
     def restored(self, index: int) -> None:
-        """The state machine was given the state at `index`: what waits is void."""
+        """Drop the queued entries and resume, because the state was restored at `index`."""
         self._queue.clear()
         self._offset = 0
         self.index = index
         self.held = self.waiting = False
 
     def slice(self) -> tuple[Sequence[Entry], Sequence[Any]]:
-        """Apply the next slice; the entries and one result each."""
+        """Apply the next batch, and return its entries and their results."""
         head = self._queue[0]
         size = min(self._size, self._stop_every - self.index % self._stop_every)
         entries: Sequence[Entry] = head[self._offset : self._offset + size]
@@ -65,7 +66,7 @@ class Applier:
         started = self._clock.now_ns()
         results = self._machine.apply(entries)
         took = self._clock.now_ns() - started
-        assert len(results) == len(entries), "the state machine answers every entry"
+        assert len(results) == len(entries), "the state machine must return one result per entry"
         self.index = entries[-1].index
         self._offset += len(entries)
         if self._offset == len(head):
@@ -76,7 +77,7 @@ class Applier:
         return entries, results
 
     def _adapt(self, count: int, took_ns: int) -> None:
-        """Halve the slice when it took too long, double a full one that was quick."""
+        """Halve the batch size if the batch was too slow, or double it if a full batch was fast."""
         if took_ns > SLICE_NS:
             self._size = max(1, count // 2)
         elif count == self._size and took_ns < SLICE_NS // 4:

@@ -1,9 +1,7 @@
-"""Callers that wait: for their entry's fate, for a read, for an index to be applied.
+"""Track pending calls (proposals, reads and membership changes), their deadlines and their errors.
 
-Owns: matching what happened to who asked, and deadlines.  Must not know: asyncio, the core, or the disk.
-
-A caller learns `ProposalDropped` only when another entry was *applied* at its index.  An entry that was
-merely overwritten here may still be committed by a leader that kept it (Figure 8 of the paper).
+A proposal fails with `ProposalDropped` only when a different entry is applied at its index. An entry that was merely
+overwritten here may still be committed by another leader (Figure 8).
 """
 
 from __future__ import annotations
@@ -31,11 +29,11 @@ from raft.errors import (
 )
 
 _BUCKET_BITS = 23
-"""Deadlines are kept to 2**23 ns, about 8 ms; they are never early."""
+"""Deadlines are rounded up to a multiple of 2**23 ns, about 8 ms."""
 
 
 class Outcome(Struct, frozen=True, gc=False):
-    """A proposal that was applied: where, and what the state machine answered."""
+    """The position of an applied proposal and the state machine's result."""
 
     index: int
     term: int
@@ -43,23 +41,23 @@ class Outcome(Struct, frozen=True, gc=False):
 
 
 class Waiter(Protocol):
-    """The part of a future that is needed here."""
+    """The subset of `asyncio.Future` that is needed here."""
 
     def done(self) -> bool:
-        """Whether it has an answer, or its caller went away."""
+        """Return whether the future is resolved or cancelled."""
         ...
 
     def set_result(self, result: Any, /) -> None:
-        """Answer."""
+        """Resolve with a result."""
         ...
 
     def set_exception(self, exception: BaseException, /) -> None:
-        """Fail."""
+        """Resolve with an exception."""
         ...
 
 
 class Call:
-    """One waiting caller.  `where` is the (term, index) its proposal got, None before."""
+    """A pending call. `position` is the (term, index) of its proposal, or None until that is appended."""
 
     __slots__ = ("bucket", "id", "late", "waiter", "where")
 
@@ -72,7 +70,7 @@ class Call:
 
 
 class Calls:
-    """All callers of one driver."""
+    """The pending calls of one driver."""
 
     def __init__(self) -> None:
         self._ids = count(1)
@@ -84,10 +82,10 @@ class Calls:
     def __len__(self) -> int:
         return len(self._open)
 
-    # -- asking --------------------------------------------------------------------------------
+    # -- registering --
 
     def add(self, waiter: Waiter, deadline_ns: int, late: Callable[[], SkerryError]) -> int:
-        """Keep a caller until it is answered or `deadline_ns` passes; returns its id."""
+        """Register a call and return its id. If `deadline_ns` passes first, it fails with `timeout_error()`."""
         call_id = next(self._ids)
         bucket = (deadline_ns >> _BUCKET_BITS) + 1
         call = Call(call_id, waiter, bucket, late)
@@ -100,20 +98,20 @@ class Calls:
         return call_id
 
     def wait_applied(self, call_id: int, index: int) -> None:
-        """The caller is answered with `index` once that is applied."""
+        """Resolve the call with `index` once that index is applied."""
         heappush(self._by_applied, (index, call_id))
 
     def appended(self, call_id: int, term: int, index: int) -> None:
-        """The caller's proposal became entry (term, index)."""
+        """Record that the call's proposal became entry (term, index)."""
         call = self._open.get(call_id)
         if call is not None:
             call.where = (term, index)
             self._by_index.setdefault(index, []).append(call)
 
-    # -- answering -----------------------------------------------------------------------------
+    # -- resolving --
 
     def applied_entry(self, term: int, index: int, result: Any) -> None:
-        """Entry (term, index) was applied: tell who proposed it, and who hoped for its place."""
+        """Resolve the proposal that became entry (term, index), and fail other proposals at that index."""
         calls = self._by_index.pop(index, None)
         if calls is None:
             return
@@ -124,30 +122,30 @@ class Calls:
                 self.fail(call.id, dropped(index))
 
     def skipped(self, index: int) -> None:
-        """A snapshot took the place of applying up to `index`: whose entry is in it is not known here."""
+        """Fail proposals up to `index` with an unknown outcome, because a snapshot replaced those entries."""
         for passed in sorted(each for each in self._by_index if each <= index):
             for call in self._by_index.pop(passed):
                 self.fail(call.id, call.late())
 
     def applied_upto(self, index: int) -> None:
-        """Everything up to `index` is applied."""
+        """Resolve the calls that wait for an index up to `index` to be applied."""
         waiting = self._by_applied
         while waiting and waiting[0][0] <= index:
             wanted, call_id = heappop(waiting)
             self._resolve(call_id, wanted)
 
     def done(self, call_id: int, value: Any) -> None:
-        """Answer."""
+        """Resolve a call with a value."""
         self._resolve(call_id, value)
 
     def fail(self, call_id: int, error: SkerryError) -> None:
-        """Answer with an error."""
+        """Fail a call with an error."""
         call = self._close(call_id)
         if call is not None and not call.waiter.done():
             call.waiter.set_exception(error)
 
     def fail_all(self) -> None:
-        """Answer everybody as if their deadline had passed: the replica stops."""
+        """Fail all calls with their timeout errors, because the replica is stopping."""
         for call in list(self._open.values()):
             self.fail(call.id, call.late())
         self._by_index.clear()
@@ -156,11 +154,11 @@ class Calls:
     # -- deadlines -----------------------------------------------------------------------------
 
     def next_deadline_ns(self) -> int | None:
-        """When `expire` should be called, or None while nobody waits."""
+        """Return when `expire` should next be called, or None if no call is pending."""
         return min(self._buckets) << _BUCKET_BITS if self._buckets else None
 
     def expire(self, now_ns: int) -> None:
-        """Answer those whose deadline has passed."""
+        """Fail the calls whose deadline has passed."""
         reached = now_ns >> _BUCKET_BITS
         for bucket in sorted(bucket for bucket in self._buckets if bucket <= reached):
             for call in list(self._buckets[bucket].values()):
@@ -184,7 +182,7 @@ class Calls:
         return call
 
     def _forget_place(self, call: Call) -> None:
-        """A caller that gave up no longer needs its index watched."""
+        """Stop watching the index of an expired proposal."""
         if call.where is None:
             return
         others = [other for other in self._by_index.get(call.where[1], ()) if other is not call]
@@ -195,33 +193,35 @@ class Calls:
 
 
 def refusal(code: str, leader: str | None) -> SkerryError:
-    """The error for a code of `ProposalRefused`, `ReadRefused`, `HandOverRefused` or `ChangeRefused`."""
+    """Return the error for the code of a `ProposalRefused`, `ReadRefused`, `TransferRefused` or `ChangeRefused`."""
     match code:
         case "not-leader":
             return NotLeader(
-                "this replica does not lead", hint=f"ask {leader}" if leader else "ask again shortly", leader=leader
+                "this replica is not the leader",
+                hint=f"retry on {leader}" if leader else "retry shortly",
+                leader=leader,
             )
         case "handing-over":
-            return NotLeader("this replica hands its leadership over", hint="ask again shortly", leader=None)
+            return NotLeader("this replica is transferring its leadership", hint="retry shortly", leader=None)
         case "state-diverged":
             return StateDiverged(
-                "the replicas' states differ, and no majority of the voters agrees on one: nothing is written",
-                hint="bring missing voters back; if all are there, go on from one of them: `skerry recover`",
+                "writes are halted: the replicas' states differ and no majority of the voters agrees",
+                hint="bring missing voters back; if all are up, run `skerry recover` on one of them",
             )
         case "no-successor":
             return NoSuccessor(
-                "no other voter took the leadership over within an election timeout",
+                "no other voter became the leader within an election timeout",
                 hint="another voter must be reachable and have the whole log; see `skerry status`",
             )
         case "overloaded":
-            return Overloaded("too many bytes are waiting to be committed", hint="ask again after a pause")
+            return Overloaded("too many bytes are waiting to be committed", hint="retry later")
         case "log-full":
             return LogFull(
-                "the log has reached its bound before a snapshot could shorten it",
-                hint="ask again after a pause; if it stays, the disk is full or too slow for snapshots",
+                "the log reached its size limit before a snapshot could compact it",
+                hint="retry later; if this persists, the disk is full or too slow for snapshots",
             )
         case "disk-full":
-            return DiskFull("the disk has no room for the log", hint="free space on the disk of the data directory")
+            return DiskFull("the disk has no space for the log", hint="free space on the disk of the data directory")
         case "no-quorum":
             return unconfirmed()
     raise AssertionError(f"unknown refusal {code}")
@@ -231,39 +231,39 @@ _CHANGE_HINTS = {
     "member-exists": "choose another id; to move or replace this one, stop it first",
     "too-many-members": "remove members that are gone first; see `skerry member ls`",
     "no-such-member": "see `skerry member ls`",
-    "too-many-voters": "remove a voter first; more would only make every write wait for more disks",
-    "last-voter": "add another replica first; a cluster without voters is gone",
-    "quorum-at-risk": "nothing could be written any more: bring those back or remove them first",
+    "too-many-voters": "remove a voter first; more voters would slow down every write",
+    "last-voter": "add another replica first; a cluster needs at least one voter",
+    "quorum-at-risk": "the cluster would lose its quorum: bring those voters back or remove them first",
 }
 
 
 def change_refused(code: str, why: str) -> MembershipRefused:
-    """The error for a code of `changes.refusal`."""
+    """Return the error for a code from `check_change`."""
     return MembershipRefused(code, why, hint=_CHANGE_HINTS[code])
 
 
 def not_running() -> NotLeader:
-    """The driver does not run (yet, or any more)."""
-    return NotLeader("this replica's consensus is not running", hint="ask another replica", leader=None)
+    """Return the error for a call made while the driver is not running."""
+    return NotLeader("Raft is not running on this replica", hint="try another replica", leader=None)
 
 
 def dropped(index: int) -> ProposalDropped:
-    """Another leader's entry was applied at the proposal's index."""
-    return ProposalDropped("another leader's entry took this one's place", hint="ask again", index=index)
+    """Return the error for a proposal whose index was taken by another leader's entry."""
+    return ProposalDropped("the proposal was overwritten by another leader's entry", hint="retry", index=index)
 
 
 def unknown() -> OutcomeUnknown:
-    """The deadline passed, or the replica stopped, before the proposal's fate was known."""
+    """Return the error for a proposal whose outcome was unknown at its deadline or at shutdown."""
     return OutcomeUnknown(
-        "the proposal was not applied in time; it may still be", hint="ask again with the same request id"
+        "the proposal was not applied in time; it may still be applied later", hint="retry with the same request id"
     )
 
 
 def no_snapshot() -> SnapshotLate:
-    """The deadline passed before a snapshot was written."""
-    return SnapshotLate("no snapshot was written in time", hint="the disk is full or slow; ask another replica")
+    """Return the error for a snapshot request that timed out."""
+    return SnapshotLate("no snapshot was written in time", hint="the disk is full or slow; try another replica")
 
 
 def unconfirmed() -> NoQuorum:
-    """A read's or barrier's deadline passed."""
-    return NoQuorum("no majority confirmed this leader in time", hint="check the links between replicas")
+    """Return the error for a read or barrier that timed out."""
+    return NoQuorum("no majority confirmed this leader in time", hint="check the connections between replicas")

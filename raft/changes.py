@@ -1,12 +1,3 @@
-"""What operators may change about the membership, and what each change leads to.
-
-Owns: the changes as data, when one is refused and why, when one is reached, and the configuration that begins it.
-Must not know: when it is begun (membership), or who asked.
-
-Invariant: no change that is begun needs a majority that does not answer now, so none can leave a cluster stuck
-half-way (dissertation §4.2.3 asks the same of whoever adds servers).
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -18,13 +9,13 @@ from raft.messages import Configuration
 from raft.quorum import majority
 
 VOTERS_MAX = 5
-"""Whoever is added beyond this stays a learner: more voters make every write wait for more disks."""
+"""Replicas added beyond this limit stay learners, because more voters make every write wait for more disks."""
 MEMBERS_MAX = 15
 QUORUM_AT_RISK = "quorum-at-risk"
 
 
 class AddMember(Struct, frozen=True):
-    """Take in `replica`, reached at `address`, with whatever store it comes with; an observer stays a learner."""
+    """Add `replica` at `address`, with whichever store it joins with. If `observer` is set, it stays a learner."""
 
     replica: str
     address: str
@@ -32,13 +23,13 @@ class AddMember(Struct, frozen=True):
 
 
 class RemoveMember(Struct, frozen=True):
-    """Go on without `replica`; the store that it has is out for good."""
+    """Remove `replica` and retire its store permanently."""
 
     replica: str
 
 
 class PromoteMember(Struct, frozen=True):
-    """Let the observer `replica` become a voter, as soon as it has caught up."""
+    """Allow the observer `replica` to become a voter once it has caught up."""
 
     replica: str
 
@@ -47,14 +38,14 @@ Change = AddMember | RemoveMember | PromoteMember
 
 
 class Refused(Struct, frozen=True):
-    """Why a change is not begun, by code and in words."""
+    """The reason a membership change is rejected, as an error code and a message."""
 
     code: str
     why: str
 
 
 def reached(configuration: Configuration, change: Change) -> bool:
-    """Whether the configuration is what the change wants already."""
+    """Return whether the configuration already reflects the change."""
     match change:
         case AddMember():
             return configuration.addresses.get(change.replica) == change.address
@@ -64,7 +55,7 @@ def reached(configuration: Configuration, change: Change) -> bool:
 
 
 def begun(configuration: Configuration, change: Change) -> Configuration:
-    """The first configuration on the way there."""
+    """Return the first configuration to append for the change."""
     match change:
         case AddMember():
             full = _votes_sought(configuration, besides=change.replica) >= VOTERS_MAX
@@ -75,17 +66,20 @@ def begun(configuration: Configuration, change: Change) -> Configuration:
 
 
 def refusal(configuration: Configuration, change: Change, answers: Callable[[str], bool]) -> Refused | None:
-    """Why the leader does not begin a change; None if it does.
+    """Return the reason to reject a change, or None if it may start.
+
+    A change must not need a majority that is unreachable now: that would leave the cluster stuck halfway (dissertation
+    §4.2.3).
 
     Args:
-        configuration: committed, not joint, and not what the change wants.
-        change: the one asked for.
-        answers: whether a replica was heard within the election timeout, the leader itself included.
+        configuration: Committed, not joint, and not yet reflecting the change.
+        change: The requested change.
+        is_active: Whether a replica was heard from within the election timeout. True for the leader itself.
     """
     replica = change.replica
     if isinstance(change, AddMember):
         if replica in members(configuration) and answers(replica):
-            return Refused("member-exists", f"{replica} is a member, and runs")
+            return Refused("member-exists", f"{replica} is already a member and is running")
         known = {**members(configuration), **configuration.addresses}
         if replica not in known and len(known) >= MEMBERS_MAX:
             return Refused("too-many-members", f"the cluster has {len(known)} members already")
@@ -100,7 +94,7 @@ def refusal(configuration: Configuration, change: Change, answers: Callable[[str
 
 
 def no_such_member(change: Change) -> Refused:
-    """Nobody of that name is there to be changed."""
+    """Return the rejection for a change that names an unknown replica."""
     return Refused("no-such-member", f"the cluster has no member {change.replica}")
 
 
@@ -118,7 +112,7 @@ def _refuse_removal(configuration: Configuration, replica: str, answers: Callabl
 
 
 def _votes_sought(configuration: Configuration, *, besides: str) -> int:
-    """How many others vote, or will as soon as they have come and caught up."""
+    """Count the other replicas that are voters or will become voters once they have caught up."""
     known = {**members(configuration), **configuration.addresses}
     return sum(replica != besides and replica not in configuration.observers for replica in known)
 

@@ -1,11 +1,11 @@
-"""Configurations: who is in one, how one becomes the next, and which one counts (§6; dissertation §4).
+"""Cluster configurations: validate membership changes, compute the next configuration and track the history.
 
-Owns: the changes as functions from a configuration to the next, and the history of configurations in a log.
-Must not know: why a change is made (membership), messages, or what is committed.
+See §6 and dissertation §4. The leader decides when to apply these changes in `raft.core.membership`.
 
-Invariants: a replica uses the *latest* configuration in its log, committed or not (§6); when the entry is truncated,
-the one before counts again.  A change of several voters goes through a joint configuration, in which the majorities of
-the old and of the new voters must both agree.
+Invariants:
+- A replica uses the latest configuration in its log, committed or not. If that entry is truncated, the previous
+  configuration applies again.
+- Changing several voters goes through a joint configuration, which needs a majority of both the old and the new voters.
 """
 
 from __future__ import annotations
@@ -20,22 +20,24 @@ from raft.quorum import Halves
 
 
 class Standing(StrEnum):
-    """What a configuration says of one store."""
+    """The role that a configuration gives to a store."""
 
     EMPTY = "empty"
     """There is no configuration yet."""
     OUTSIDE = "outside"
-    """It names another store for this replica, or none: neither vote nor acknowledgement counts."""
+    """The configuration lists a different store for this replica, or none. Its votes and acknowledgements are
+    ignored.
+    """
     LEARNER = "learner"
     VOTER = "voter"
 
 
 class Impossible(ValueError):
-    """A change that the configuration at hand does not allow."""
+    """The current configuration does not allow this change."""
 
 
 def standing(configuration: Configuration | None, replica: str, store: str) -> Standing:
-    """What `configuration` says of `store` under the name `replica`."""
+    """Return the role that `configuration` gives to `store` under the replica id `replica`."""
     if configuration is None:
         return Standing.EMPTY
     if store in (configuration.voters.get(replica), configuration.outgoing.get(replica)):
@@ -44,20 +46,23 @@ def standing(configuration: Configuration | None, replica: str, store: str) -> S
 
 
 def halves(configuration: Configuration) -> Halves:
-    """The voters' stores that must agree by majority: one set, two while joint."""
+    """Return the sets of voter store ids that must each reach a majority: one set, or two while joint."""
     incoming = tuple(configuration.voters[replica] for replica in sorted(configuration.voters))
     outgoing = tuple(configuration.outgoing[replica] for replica in sorted(configuration.outgoing))
     return (incoming, outgoing) if outgoing else (incoming,)
 
 
 def members(configuration: Configuration) -> dict[str, str]:
-    """Replica id → the store that is spoken to under it, sorted; a replaced store gives way to its successor."""
+    """Map each replica id to its store id, sorted. While a store is being replaced, the new store is returned."""
     found = {**configuration.outgoing, **configuration.learners, **configuration.voters}
     return {replica: found[replica] for replica in sorted(found)}
 
 
 def silenced(configuration: Configuration) -> tuple[str, ...]:
-    """The stores that may not speak any more.  One that is removed votes until the joint configuration is left."""
+    """Return the retired stores whose connections must be rejected.
+
+    A removed store is not included until the joint configuration ends, because it still votes.
+    """
     spoken_to = members(configuration).values()
     return tuple([store for store in configuration.retired if store not in spoken_to])
 
@@ -68,52 +73,52 @@ def silenced(configuration: Configuration) -> tuple[str, ...]:
 def enter_joint(
     configuration: Configuration, voters: dict[str, str], learners: dict[str, str], *, autoleave: bool = True
 ) -> Configuration:
-    """The joint configuration on the way to these voters and learners (§6); stores left out are retired.
+    """Return the joint configuration that leads to these voters and learners (§6). Omitted stores are retired.
 
-    A voter among `learners` is demoted: it votes with the outgoing ones, and learns once the joint configuration is
-    left.  Without `autoleave` that happens only on request.  Raises Impossible.
+    A current voter listed in `learners` is demoted: it votes as an outgoing voter until the joint configuration ends.
+    Without `autoleave`, the joint configuration ends only on request. Raises InvalidChange.
     """
     if configuration.outgoing:
         raise Impossible("the configuration is already joint")
     if not configuration.voters:
-        raise Impossible("a cluster without voters has nobody to agree to a change")
+        raise Impossible("cannot change a configuration that has no voters")
     return replace(_changed(configuration, voters, learners), outgoing=configuration.voters, autoleave=autoleave)
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
-    """The new voters alone.  Raises Impossible."""
+    """Return the configuration without its outgoing voters. Raises InvalidChange."""
     if not configuration.outgoing:
         raise Impossible("the configuration is not joint")
     return replace(configuration, outgoing={}, autoleave=True)
 
 
 def change_directly(configuration: Configuration, voters: dict[str, str], learners: dict[str, str]) -> Configuration:
-    """These voters and learners without a joint step: safe only while one voter at most differs (dissertation §4.1).
+    """Switch to these voters and learners without a joint configuration (dissertation §4.1).
 
-    Any majority of the voters before and any of those after then share a voter.  Raises Impossible.
+    At most one voter may differ, so that every old majority overlaps every new one. Raises InvalidChange.
     """
     if configuration.outgoing:
-        raise Impossible("a joint configuration is left before the next change")
+        raise Impossible("the joint configuration must end before the next change")
     changed = _changed(configuration, voters, learners)
     before, after = configuration.voters.values(), voters.values()
     if sum([store not in after for store in before]) + sum([store not in before for store in after]) > 1:
-        raise Impossible("several voters differ: that takes a joint step")
+        raise Impossible("changing several voters needs a joint configuration")
     return changed
 
 
 def _changed(configuration: Configuration, voters: dict[str, str], learners: dict[str, str]) -> Configuration:
     if not voters:
-        raise Impossible("a cluster without voters decides nothing")
+        raise Impossible("a configuration needs at least one voter")
     if both := [replica for replica in sorted(learners) if replica in voters]:
-        raise Impossible(f"{', '.join(both)}: voter and learner at once")
+        raise Impossible(f"{', '.join(both)}: cannot be both voter and learner")
     retired = _retired(configuration, voters, learners)
     return replace(configuration, voters=voters, learners=learners, retired=retired)
 
 
 def replace_store(configuration: Configuration, replica: str, store: str) -> Configuration:
-    """On the way to `store` as a learner under the name `replica`; the store it had is out for good.
+    """Start replacing the store of `replica`: `store` becomes a learner and the old store is retired.
 
-    A replica that was a learner itself is no voter's loss: its configuration needs no joint step.
+    A joint configuration is needed only if the replica was a voter.
     """
     voters = {name: voter for name, voter in configuration.voters.items() if name != replica}
     learners = {**configuration.learners, replica: store}
@@ -123,13 +128,13 @@ def replace_store(configuration: Configuration, replica: str, store: str) -> Con
 
 
 def promote(configuration: Configuration, replica: str) -> Configuration:
-    """On the way to the learner `replica` as a voter."""
+    """Start promoting the learner `replica` to voter."""
     learners = {name: store for name, store in configuration.learners.items() if name != replica}
     return enter_joint(configuration, {**configuration.voters, replica: configuration.learners[replica]}, learners)
 
 
 def invite(configuration: Configuration, replica: str, address: str, *, observes: bool) -> Configuration:
-    """`replica` is reached at `address`; one without a store here is taken in with the store that it comes with."""
+    """Record the address of `replica`. If it has no store yet, the store it joins with will be accepted."""
     observers = [each for each in configuration.observers if each != replica]
     if observes:
         observers.append(replica)
@@ -141,12 +146,12 @@ def invite(configuration: Configuration, replica: str, address: str, *, observes
 
 
 def let_vote(configuration: Configuration, replica: str) -> Configuration:
-    """The learner `replica` need not stay one."""
+    """Remove `replica` from the observers, so that it can be promoted."""
     return replace(configuration, observers=tuple(each for each in configuration.observers if each != replica))
 
 
 def remove(configuration: Configuration, replica: str) -> Configuration:
-    """On the way to a cluster without `replica`; its store is out for good.  Raises Impossible."""
+    """Start removing `replica` and retire its store. Raises InvalidChange."""
     known = replace(
         let_vote(configuration, replica),
         addresses={name: address for name, address in configuration.addresses.items() if name != replica},
@@ -159,7 +164,7 @@ def remove(configuration: Configuration, replica: str) -> Configuration:
 
 
 def _retired(before: Configuration, voters: dict[str, str], learners: dict[str, str]) -> tuple[str, ...]:
-    """The stores replaced so far, with those that the next configuration leaves out."""
+    """Return the stores retired so far, plus those that the next configuration drops."""
     kept = [*voters.values(), *learners.values()]
     gone = [store for store in members(before).values() if store not in kept]
     return (*before.retired, *gone)[-RETIRED_MAX:]
@@ -169,9 +174,11 @@ def _retired(before: Configuration, voters: dict[str, str], learners: dict[str, 
 
 
 class Configurations:
-    """The configurations of one log, oldest first, each with the index of its entry.
+    """The configurations in a log, oldest first, each with the index of its entry.
 
-    `current`: the latest one, which counts; None before entry 1.  `index`: of its entry; 0 before entry 1.
+    Attributes:
+        current: The latest configuration, which is in effect. None before entry 1.
+        index: The index of its entry. 0 before entry 1.
     """
 
     def __init__(self) -> None:
@@ -180,13 +187,13 @@ class Configurations:
         self.current: Configuration | None = None
 
     def at(self, index: int) -> tuple[int, Configuration] | None:
-        """The configuration in effect in a log that ends at `index`, with the index of its entry."""
+        """Return (entry index, configuration) in effect for a log that ends at `index`."""
         return next((held for held in reversed(self._held) if held[0] <= index), None)
 
     def lease_ns(self, commit_index: int, *, longest: bool) -> int:
-        """The longest or shortest lease of all configurations that some leader may go by, up to `commit_index` known.
+        """Return the longest or shortest lease duration among the committed and all uncommitted configurations.
 
-        While a change of it is not committed, a leader before or after this one may go by the other.
+        While a change of the duration is uncommitted, an earlier or later leader may use either value.
         """
         leases = [configuration.lease_ns for index, configuration in self._held if index > commit_index]
         committed = self.at(commit_index)
@@ -194,21 +201,21 @@ class Configurations:
         return (max if longest else min)(leases, default=0)
 
     def appended(self, entries: Sequence[Entry]) -> bool:
-        """Entries entered the log; returns whether the configuration changed.  Raises msgspec.MsgspecError."""
+        """Record appended entries and return whether the configuration changed. Raises msgspec.MsgspecError."""
         found = [(entry.index, decode_configuration(entry.data)) for entry in entries if entry.kind == CONFIGURATION]
         if found:
             self._hold([*self._held, *found])
         return bool(found)
 
     def truncated(self, from_index: int) -> bool:
-        """The log lost its entries from `from_index` on; returns whether an earlier configuration counts again."""
+        """Drop configurations from `from_index` on and return whether any were dropped."""
         kept = [held for held in self._held if held[0] < from_index]
         lost = len(kept) < len(self._held)
         self._hold(kept)
         return lost
 
     def rebase(self, index: int, configuration: Configuration) -> None:
-        """The log up to now begins with a snapshot, in which `configuration`, of entry `index`, was in effect."""
+        """Replace the history up to `index` with a snapshot's `configuration`, which came from entry `index`."""
         self._hold([(index, configuration), *[held for held in self._held if held[0] > index]])
 
     def _hold(self, held: list[tuple[int, Configuration]]) -> None:

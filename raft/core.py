@@ -1,10 +1,7 @@
-"""The consensus core: `step(event) -> effects`, and nothing else (Raft, extended version; dissertation).
+"""The Raft state machine: `Core.step(event)` returns a list of effects.
 
-Owns: which rule answers which event.  Must not know: the rules themselves (one file each), clocks,
-sockets or disks; time comes with events, chance from `Dice`.
-
-Same events, same dice, same effects: a run can be repeated exactly.  Effects are carried out in order;
-a step's `Persist` comes first, and what promises durability waits for it (see `effects`).
+`Core` dispatches each event to the module that implements the rule. It does no I/O: time arrives with events and
+randomness comes from the injected RNG, so the same events and seed always give the same effects.
 """
 
 from __future__ import annotations
@@ -37,8 +34,7 @@ from raft.events import (
 )
 from raft.follower import check, on_append
 from raft.founding import Foundings
-from raft.install import check as check_chunk
-from raft.install import on_chunk, on_chunk_taken, on_received
+from raft.install import check_chunk, on_chunk, on_chunk_taken, on_received
 from raft.leases import Leases
 from raft.log import Log
 from raft.membership import Membership
@@ -88,7 +84,7 @@ Consensus = (
     | ReadQuestion
     | ReadAnswer
 )
-"""What a replica that has a log, or may take one, says to another; the most frequent first."""
+"""Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
 _ANSWERS = (AppendReply, VoteReply, SnapshotReply)
 
 __all__ = ["Core", "CoreConfig", "Recovered"]
@@ -98,7 +94,7 @@ class Core:
     """One replica's consensus state, driven by events."""
 
     def __init__(self, config: CoreConfig, recovered: Recovered, dice: Dice, now_ns: int) -> None:
-        """Start from what the store holds; a store that its own log does not name asks to be taken in."""
+        """Start from the recovered state. If the log does not list this store, the replica asks to join."""
         self._state = State(config, recovered, dice, now_ns)
         self._foundings = Foundings(self._state)
         self._elections = Elections(self._state)
@@ -112,22 +108,23 @@ class Core:
         self._digests = Digests(self._state, self._transfer)
 
     def step(self, event: Event) -> list[Effect]:
-        """Take in one event; return what must be done, in order.
+        """Process one event and return the effects to execute, in order.
 
-        Raises ProtocolViolation when a peer sent what no correct peer sends: the log is as before, the core goes
-        on, and effects that the step had already decided on come with the next step's.
+        Raises:
+            ProtocolViolation: A peer sent an invalid message. The log is unchanged and the core remains usable. Effects
+                already produced are returned by the next step.
         """
         state = self._state
         if event.now_ns > state.now_ns:
             state.now_ns = event.now_ns
-        if type(event) is ApplyDone:  # nothing follows from it
-            assert state.applied_index <= event.index <= state.commit_index, "applied what is not committed"
+        if type(event) is ApplyDone:  # produces no effects
+            assert state.applied_index <= event.index <= state.commit_index, "applied an uncommitted entry"
             state.applied_index = event.index
             return []
         if state.leads and state.durability.oldest_write_ns is not None and type(event) is not Persisted:
             self._replication.check_disk()
         match event:
-            case Received():  # the most frequent first
+            case Received():  # most frequent first
                 self._on_received(event)
             case Persisted():
                 self._on_persisted(event)
@@ -172,7 +169,7 @@ class Core:
         return state.finish_step()
 
     def next_deadline_ns(self) -> int:
-        """When the next Tick is due, on the clock that the events carry."""
+        """Return when the next `Tick` is due, on the clock used by events."""
         state = self._state
         if state.leads:
             role_ns = self._replication.deadline_ns
@@ -182,7 +179,7 @@ class Core:
 
     @property
     def _refuses(self) -> str:
-        """Why a leader takes no proposals now, by code; "" while it does."""
+        """The error code with which a leader rejects proposals, or "" if it accepts them."""
         return "handing-over" if self._transfer.closes_log else self._digests.refuses
 
     # -- time ----------------------------------------------------------------------------------
@@ -237,7 +234,7 @@ class Core:
         if sender not in state.peers and self._ignores(sender, event.store, message):
             return
         if isinstance(message, Consensus):
-            if state.admitted:  # an empty replica takes no log unless its store is named
+            if state.admitted:  # an empty replica accepts entries only after a configuration lists its store
                 self._on_consensus(sender, event.store, message)
             elif sender not in state.peers:
                 self._foundings.on_stranger(sender)
@@ -254,10 +251,10 @@ class Core:
             self._foundings.on_offer(sender, message)
 
     def _on_consensus(self, sender: str, store: str, message: Consensus) -> None:
-        """Requests are answered whoever sends them, since the sender may know a newer configuration than we (§6).
+        """Handle a Raft protocol message.
 
-        So a learner gives its vote, too: it may be a voter by now.  Answers count only from the stores that our
-        configuration names.
+        Requests are answered for any sender, because it may have a newer configuration (§6). For the same reason a
+        learner grants votes: it may be a voter by now. Responses count only from stores in our configuration.
         """
         state = self._state
         if message.term > state.term + TERM_STEP_MAX:
@@ -267,7 +264,7 @@ class Core:
             return
         if type(message) is VoteRequest:
             if state.configuration is None:
-                return  # an empty replica takes no part in votes (see `founding`)
+                return  # an empty replica never votes (see `bootstrap`)
             if message.pre:
                 self._elections.answer_pre_vote(sender, message)
             else:
@@ -298,7 +295,7 @@ class Core:
         elif type(message) is TimeoutNow:
             self._elections.stand_in(sender, message)
         elif type(message) is RefetchRequest:
-            if not self._transfer.closes_log:  # it may take an entry; the follower asks again
+            if not self._transfer.closes_log:  # a refetch may append an entry; the follower will retry
                 self._refetch.on_request(sender, message)
         elif type(message) is ReadQuestion:
             self._reads.on_question(sender, message)
@@ -306,12 +303,12 @@ class Core:
             self._reads.on_answer(message)
 
     def _ignores(self, sender: str, store: str, message: Message) -> bool:
-        """Whether to hear nothing of somebody whom the configuration does not name.
+        """Return whether to drop a message from a sender that is not in our configuration.
 
-        It may be newer than ours (dissertation §4.1); but a removed store disturbs nobody, and founding is for the
-        initial replicas: one that was invited is told that there is a cluster.  A leader that removes itself leads
-        until that is committed (§4.2.2), and says that it is; and who is removed says what it lacks, until it has
-        heard that.
+        Such senders are normally accepted, since their configuration may be newer (dissertation §4.1). Retired stores
+        and bootstrap messages are dropped, with three exceptions: Appends from a leader that is removing itself
+        (§4.2.2), replies from a follower that is still being told of its removal, and bootstrap requests from an
+        invited replica.
         """
         configuration = self._state.configuration
         if isinstance(message, Append) and sender == self._state.leader:
@@ -325,7 +322,7 @@ class Core:
         return configuration is not None and store in configuration.retired
 
     def _counts(self, sender: str, store: str) -> bool:
-        """Whether `store` is what the configuration names for `sender`; a leader sends to the newest one alone."""
+        """Return whether the configuration lists `store` for `sender`. A leader accepts only the newest store."""
         state = self._state
         if state.leads:
             progress = state.progress.get(sender)
@@ -336,7 +333,7 @@ class Core:
 
     @property
     def id(self) -> str:
-        """This replica."""
+        """This replica's id."""
         return self._state.id
 
     @property
@@ -351,22 +348,22 @@ class Core:
 
     @property
     def leader(self) -> str | None:
-        """Who leads the current term, as far as is known here."""
+        """The leader of the current term, if known."""
         return self._state.leader
 
     @property
     def timeout_ns(self) -> int:
-        """T as it is now, between the bounds of the configuration."""
+        """The current adaptive election timeout."""
         return self._state.timeout_ns
 
     @property
     def slow_disks(self) -> tuple[tuple[str, int], ...]:
-        """Leading: the replicas whose disk is slow, and nanoseconds a write there."""
+        """On a leader, (replica, write latency in ns) for each slow disk. Empty otherwise."""
         return self._slowness.disks if self.role is Role.LEADER else ()
 
     @property
     def voted_for(self) -> str | None:
-        """Who has this replica's vote of the current term."""
+        """The candidate this replica voted for in the current term."""
         return self._state.voted_for
 
     @property
@@ -376,7 +373,7 @@ class Core:
 
     @property
     def applied_index(self) -> int:
-        """Highest index the driver said is applied."""
+        """Highest index that the driver reported as applied."""
         return self._state.applied_index
 
     @property
@@ -386,12 +383,12 @@ class Core:
 
     @property
     def durable_index(self) -> int:
-        """Highest index on the own disk exactly as in memory."""
+        """Highest index up to which the local disk matches the in-memory log."""
         return self._state.durability.index
 
     @property
     def log(self) -> Log:
-        """The log; to be read only."""
+        """The in-memory log. Do not modify it."""
         return self._state.log
 
     @property
@@ -401,45 +398,45 @@ class Core:
 
     @property
     def digest(self) -> tuple[int, str]:
-        """Index and digest of the own state when it was last worked out; (0, "") before."""
+        """Index and value of the latest local state digest, or (0, "") if there is none."""
         return self._digests.newest
 
     @property
     def diverged(self) -> bool:
-        """Whether the own state is known to be wrong, or was given up, and is not replaced yet."""
+        """Whether the local state is known to be wrong and has not been replaced yet."""
         return self._state.diverged
 
     @property
     def split(self) -> bool:
-        """Whether voters' states differ and no majority agrees: no leader takes proposals."""
+        """Whether the voters' digests differ with no majority. The leader then rejects proposals."""
         return self._digests.split
 
     def describe_snapshot(self, index: int) -> SnapshotHeader:
-        """What a snapshot of the state at `index`, applied here, says of itself."""
+        """Return the header for a snapshot of the state at the applied index `index`."""
         return describe(self._state, index)
 
     def is_sending(self, snapshot: SnapshotId) -> bool:
-        """Whether a follower is being sent this snapshot: its file must stay."""
+        """Return whether this snapshot is being sent to a follower, so that its file must be kept."""
         return in_transfer(self._state, snapshot)
 
     @property
     def config(self) -> CoreConfig:
-        """What this replica was started with."""
+        """The settings this replica was started with."""
         return self._state.config
 
     @property
     def configuration_index(self) -> int:
-        """The entry that brought `configuration`; 0 before entry 1."""
+        """The index of the entry that holds `configuration`; 0 before entry 1."""
         return self._state.configurations.index
 
     @property
     def configuration(self) -> Configuration | None:
-        """The voters and the cluster's identity, as the log's latest entry says; None before entry 1."""
+        """The latest configuration in the log; None before entry 1."""
         return self._state.configuration
 
     @property
     def committed_configuration(self) -> Configuration | None:
-        """The latest configuration that is committed; None until one is known to be."""
+        """The latest configuration known to be committed, if any."""
         found = self._state.configurations.at(self._state.commit_index)
         return found[1] if found else None
 
@@ -450,10 +447,10 @@ class Core:
 
     @property
     def learns(self) -> bool:
-        """Whether this replica only follows, or waits to be taken in by a cluster that exists."""
+        """Whether this replica is a learner or is waiting to join an existing cluster."""
         return self._state.standing is Standing.LEARNER or self._foundings.joining
 
     @property
     def progress(self) -> Mapping[str, Progress]:
-        """What the leader knows of each follower; empty elsewhere.  To be read only."""
+        """On a leader, a read-only view of each follower's progress. Empty otherwise."""
         return MappingProxyType(self._state.progress)

@@ -1,8 +1,3 @@
-"""What a driver counts, for metrics to read when they are scraped.
-
-Owns: plain numbers, written by the event loop alone.  Must not know: metric names or exporters.
-"""
-
 from __future__ import annotations
 
 from bisect import bisect_left
@@ -15,11 +10,11 @@ BOUNDS_NS = tuple(_FIRST_BOUND_NS << power for power in range(16))
 
 
 class Histogram:
-    """Durations by bucket; the last bucket holds what exceeds all bounds.
+    """A histogram of durations. The last bucket holds values above all bounds.
 
     Attributes:
-        counts: per bucket, one more than there are bounds; not cumulative.
-        total_ns, count, last_ns, max_ns: of all observations.
+        counts: Non-cumulative count per bucket.
+        total_ns, count, last_ns, max_ns: Statistics over all observations.
     """
 
     __slots__ = ("count", "counts", "last_ns", "max_ns", "total_ns")
@@ -41,13 +36,16 @@ class Histogram:
             self.max_ns = duration_ns
 
     def quantile_ns(self, share: float) -> int:
-        """Upper bound of the bucket in which the `share` quantile lies; 0 without observations."""
+        """Return the upper bound of the bucket that contains the quantile, or 0 if there are no observations."""
         bound_ns = quantile_ns(self.counts, share)
         return bound_ns if bound_ns <= BOUNDS_NS[-1] else self.max_ns
 
 
 def quantile_ns(counts: Sequence[int], share: float) -> int:
-    """Upper bound of the bucket in which the `share` quantile lies, twice the last bound beyond; 0 without counts."""
+    """Return the upper bound of the bucket that contains the quantile, or 0 if all counts are 0.
+
+    The overflow bucket's bound is taken to be twice the last bound.
+    """
     wanted, seen = share * sum(counts), 0
     for bucket, counted in enumerate(counts):
         seen += counted
@@ -57,18 +55,21 @@ def quantile_ns(counts: Sequence[int], share: float) -> int:
 
 
 class Counters:
-    """Counted since the driver was made.
+    """A driver's counters, written only on the event loop and read when metrics are scraped.
 
     Attributes:
-        writes: durable batches, with time, and `written_bytes`.
-        turns: how long one turn of the driver held the event loop.
-        steps: events given to the core.
-        received, received_dropped: messages taken, and lost to a full inbox or refused as impossible.
-        proposed, refused: proposals taken, and refused by core or driver.
-        freezes: how long freezing the state held the event loop; `snapshots` written, `installed` from a leader.
-        chunks_sent, chunks_taken: pieces of snapshots; `segments_removed`: log files that snapshots replaced.
-        lease_reads: reads answered without asking anybody.
-        applied: entries applied; `elections`: times this replica became leader.
+        writes, written_bytes: Latency and total size of log writes.
+        turns: How long each driver turn blocked the event loop.
+        freezes: How long freezing the state blocked the event loop.
+        steps: Events passed to the core.
+        received, received_dropped: Messages processed, and messages dropped as invalid or because the inbox was full.
+        proposed, refused: Proposals received, and calls rejected.
+        snapshots, installed: Snapshots written locally, and installed from a leader.
+        chunks_sent, chunks_taken: Snapshot chunks sent and received.
+        segments_removed: Log segments deleted after snapshots.
+        lease_reads: Reads served by lease.
+        applied: Entries applied.
+        elections: Elections won.
     """
 
     def __init__(self) -> None:

@@ -1,12 +1,3 @@
-"""Digests of the own state, and giving the state up when they say that it is wrong.
-
-Owns: when the state is frozen for a digest, hashing as a job, and the order in which a state is given up: applying and
-snapshots end, the store is told, the core asks for another.  Must not know: who judges (digests), threads, files.
-
-A state that was given up stays unusable until the one that took its place has applied as much: who reads it never
-sees it go back.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -23,15 +14,18 @@ from raft.status import Standing
 from raft.store.log_store import LogStore
 
 WORKING_MAX = 2
-"""Frozen states that may wait to be hashed; what is applied beyond that meanwhile is passed over."""
+"""Maximum digests in progress. Digests that fall due beyond this are skipped."""
 
 
 class Digester:
-    """Between the core's judgement and the state machine of one replica.
+    """Compute state digests in the background, and discard the state if it has diverged.
+
+    Discarding pauses applying and snapshots, marks the store and has the core refetch. The state stays unreadable until
+    its replacement reaches the same index, so readers never see it go backwards.
 
     Attributes:
-        on_standing: called when `standing` changed.
-        queued: jobs that nobody has taken yet.
+        on_consistency: Callbacks run when `consistency` changes.
+        queued: Jobs not yet collected by `jobs`.
     """
 
     def __init__(
@@ -67,30 +61,30 @@ class Digester:
 
     @property
     def standing(self) -> Standing:
-        """Whether the state may be used, and the log added to."""
+        """Whether the state is healthy, diverged, or part of a split with no majority."""
         if self._unusable_until is not None:
             return Standing.DIVERGED
         return Standing.SPLIT if self._core.split else Standing.OK
 
     @property
     def usable_index(self) -> int:
-        """Up to where the state may be read; 0 while it may not be read at all."""
+        """The applied index, or 0 while the state must not be read."""
         return self._applier.index if self._unusable_until is None else 0
 
     def recover(self) -> None:
-        """A state that was given up before the process ended, and not replaced, is still worth nothing."""
+        """Discard the state again if it was marked as diverged before the restart."""
         if self._store.diverged:
             self._hold()
 
     def jobs(self) -> list[Job]:
-        """What is to be run now; each job must come back to `done`."""
+        """Return and clear the queued jobs. The callback of each must be run when it finishes."""
         jobs, self.queued = self.queued, []
         return jobs
 
     # -- digests -----------------------------------------------------------------------------------
 
     def consider(self) -> None:
-        """Called between two applications: freeze the state if a digest is due, go on with what was begun."""
+        """Start a digest if one is due, and advance any refetch. Called between apply batches."""
         index = self._applier.index
         if index % self._every == 0:
             self._begin(index)
@@ -105,7 +99,7 @@ class Digester:
             self._changed()
 
     def take(self, effect: TakeDigest) -> None:
-        """A digest beside the regular ones, of what is applied now."""
+        """Start an extra digest if the requested index is the current applied index."""
         if effect.index == self._applier.index:
             self._begin(effect.index)
 
@@ -127,21 +121,21 @@ class Digester:
 
         self.queued.append(Job(LaneName.DIGEST, frozen.digest, hashed))
 
-    # -- a state that is wrong -----------------------------------------------------------------------
+    # -- divergence --
 
     def diverged(self, effect: Diverged) -> None:
-        """A majority has another state: this one is applied to, frozen and served no more."""
+        """Stop applying to, snapshotting and serving a state that differs from the majority's."""
         self._report.diverged(effect)
         self._hold()
         self._mark(diverged=True)
 
     def split(self, effect: Split) -> None:
-        """Nobody knows whose state is right, or that is over."""
+        """Report the start or end of a split with no majority."""
         self._report.split(effect)
         self._changed()
 
     def restored(self) -> None:
-        """The state machine has another state."""
+        """Reset after the state machine was restored from a snapshot."""
         self._generation += 1
         self._begun = 0
         self._given_up = False
@@ -157,7 +151,7 @@ class Digester:
         self._changed()
 
     def _mark(self, *, diverged: bool) -> None:
-        """Have a restart know that the state is worth nothing, or that it is again."""
+        """Queue a job that sets or clears the store's diverged marker, so that it survives a restart."""
         self.queued.append(Job(LaneName.OWN, lambda: self._store.mark_diverged(diverged), _must))
 
     def _changed(self) -> None:

@@ -1,18 +1,14 @@
-"""Comparing the replicas' states, and what follows when one differs.
+"""Detect replicas whose state machine has diverged, and replace their state.
 
-Owns: who tells whom which digest, when a state counts as diverged, when writes halt.
-Must not know: what a digest is of, how a state is fetched anew (refetch), or what applying does.
+Every replica computes a digest of its state at the same indexes and sends it to the others. A store's digest at an
+index never changes, so each replica can decide for itself without contradicting the others:
 
-Every replica works out a digest of its state at the same indexes and tells the others (`DigestReport`).  What a store's
-state was at an index is a fact that does not change, so everybody judges for itself by what it has heard, and two
-judges never contradict each other: they only know more or less.
+- A majority of voters matches our digest: all is well.
+- A majority agrees on another digest: we have diverged. A leader transfers leadership, then the replica refetches its
+  state.
+- Voters differ and there is no majority: the leader rejects proposals.
 
-    a majority of the voters agrees with us   all is well
-    a majority agrees, on another digest      we diverged: a leader hands over to one of them, then refetches its state
-    voters differ, and no majority agrees     nobody knows who is right: the leader takes no proposals
-
-Judging needs nothing of the state itself, so one that is wrong cannot judge wrongly.  Digests are of one way of working
-them out each (`messages.Digest`): other versions of the program are not compared.
+Digests computed with different algorithms are not compared (see `messages.Digest`).
 """
 
 from __future__ import annotations
@@ -25,15 +21,16 @@ from raft.state import NEVER_NS, State
 from raft.transfer import Transfer
 
 KEPT = 8
-"""Digests remembered of each store: those of the highest indexes."""
+"""Number of most recent digests kept per store."""
 _ASK_TIMEOUTS = 8
-"""Who has not said its digest is asked again after so many election timeouts."""
+"""Election timeouts to wait before requesting a missing digest again."""
 
 
 class Digests:
-    """What is known of the states of all replicas.
+    """Exchange state digests with the other replicas and compare them.
 
-    `ask_deadline_ns`: when those are asked again that did not answer; `NEVER_NS` while all did.
+    Attributes:
+        retry_deadline_ns: When to request missing digests again; `NEVER_NS` if none are missing.
     """
 
     def __init__(self, state: State, transfer: Transfer) -> None:
@@ -47,33 +44,33 @@ class Digests:
 
     @property
     def newest(self) -> tuple[int, str]:
-        """Index and digest of the own state when it was last worked out; (0, "") before."""
+        """Index and value of the latest local state digest, or (0, "") if there is none."""
         own = self._told.get(self._state.config.store_id)
         return max(own.items()) if own else (0, "")
 
     @property
     def split(self) -> bool:
-        """Whether voters differ and no majority agrees, as far as is known here."""
+        """Whether the known voter digests differ with no majority."""
         return self._split
 
     def restored(self) -> None:
-        """The own state is another one now: what was said of the one before is void."""
+        """Forget the local digests, because the state was restored from a snapshot."""
         self._told.pop(self._state.config.store_id, None)
         self._holders = ()
 
-    # -- telling -------------------------------------------------------------------------------
+    # -- exchanging digests --
 
     def on_digested(self, event: Digested) -> None:
-        """Our own digest: tell everybody, and ask for theirs."""
+        """Send a new local digest to all peers and request theirs."""
         state = self._state
         if state.diverged:
-            return  # of a state that is given up
+            return  # the digest is of a discarded state
         self._note(state.config.store_id, event.index, event.digest)
         self._tell(list(state.peers), event.index, event.digest)
         self._judge(event.index)
 
     def on_report(self, sender: str, store: str, report: DigestReport) -> None:
-        """Somebody's digest: compare it, and answer with ours."""
+        """Record and compare a peer's digest, and reply with ours if requested."""
         state = self._state
         if state.members.get(sender) != store:
             return
@@ -82,14 +79,14 @@ class Digests:
         if report.asks and mine is not None:
             state.send(sender, DigestReport(report.index, mine, asks=False))
         elif report.asks and state.applied_index == report.index and not state.diverged:
-            state.effects.append(TakeDigest(report.index))  # a restored state passed over it
+            state.effects.append(TakeDigest(report.index))  # a snapshot restore skipped this digest
         self._judge(report.index)
 
     def ask_again(self) -> None:
-        """Tell our newest digest once more to those whose own is not known: messages may be lost.
+        """Resend the latest digest to peers whose digest is missing.
 
-        While no majority agrees, what is applied now is compared as well: nothing is written, so everybody gets there,
-        also who has no digest of the earlier index because it restarted or installed a snapshot since.
+        While there is no majority, also compare at the current applied index. Writes are halted, so every replica
+        reaches it, including those that skipped the earlier index by restarting or installing a snapshot.
         """
         state, (index, digest) = self._state, self.newest
         self.ask_deadline_ns = NEVER_NS
@@ -97,7 +94,7 @@ class Digests:
         if index and missing:
             self._tell(missing, index, digest)
         if self._split:
-            self._judge(self._judged)  # the voters may be others by now
+            self._judge(self._judged)  # the voters may have changed
         if self._split and index < state.applied_index and not state.diverged:
             state.effects.append(TakeDigest(state.applied_index))
 
@@ -117,10 +114,10 @@ class Digests:
             members = [self._state.config.store_id, *self._state.members.values()]
             self._told = {each: told for each, told in self._told.items() if each in members}
 
-    # -- judging -------------------------------------------------------------------------------
+    # -- comparing digests --
 
     def _judge(self, index: int) -> None:
-        """Compare what is known of the states at `index`."""
+        """Compare the known digests at `index`."""
         state = self._state
         voters = {store: self._name(store) for half in state.halves for store in half}
         told = {store: self._told.get(store, {}).get(index, "") for store in sorted(voters)}
@@ -131,7 +128,7 @@ class Digests:
             state.diverged = True
             state.effects.append(Diverged(index, mine, agreed, self._holders))
         split = not agreed and _differ(list(told.values()))
-        news = index > self._judged and (split or agreed)  # one digest alone says nothing
+        news = index > self._judged and (split or agreed)  # a single digest proves nothing
         if news or index == self._judged:
             self._note_split(index, split, {voters[store]: one for store, one in told.items() if one})
 
@@ -150,28 +147,28 @@ class Digests:
             self._state.effects.append(Split(index, ()))
         self._split = split
 
-    # -- acting --------------------------------------------------------------------------------
+    # -- reacting --
 
     @property
     def refuses(self) -> str:
-        """The code with which a leader refuses proposals now, "" while it takes them."""
+        """The error code with which a leader rejects proposals, or "" if it accepts them."""
         if self._state.diverged:
             return "handing-over"
         return "state-diverged" if self._split else ""
 
     def advance(self) -> None:
-        """A leader whose state diverged hands over to a voter whose state is the agreed one."""
+        """If this leader has diverged, transfer leadership to a voter with the majority digest."""
         state = self._state
         if state.diverged and state.leads:
             self._transfer.prefer(self._holders or None)
 
 
 def comparable(one: str, other: str) -> bool:
-    """Whether two digests were worked out in the same way; "" stands for none."""
+    """Return whether two digests use the same algorithm. "" means no digest."""
     return bool(one) and bool(other) and one.partition(":")[0] == other.partition(":")[0]
 
 
 def _differ(digests: list[str]) -> bool:
-    """Whether any two of them can be compared and are not the same."""
+    """Return whether any two comparable digests differ."""
     ways: dict[str, str] = {}
     return any(one and ways.setdefault(one.partition(":")[0], one) != one for one in digests)

@@ -1,10 +1,7 @@
-"""The real disk: one directory of files through the operating system.
+"""The production implementation of `raft.protocols.Disk`, backed by a real directory.
 
-Owns: positioned writes, `fdatasync`, the directory's `fsync`, the lock, the directory's
-identity.  Must not know: what the files mean.
-
-Every write is complete or an OSError; nothing is retried here, because after a failed sync
-the kernel may have dropped the bytes it could not write and a second sync would lie.
+A write either completes or raises OSError. Nothing is retried: after a failed sync the kernel may have dropped the
+dirty pages, and a second sync would falsely succeed.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ _DIRECTORY_MODE = 0o700
 
 
 def free_name(name: str, taken: Sequence[str]) -> str:
-    """`name`, or `name` with the first number that makes it none of `taken`."""
+    """Return `name`, with a numeric suffix if needed to differ from all names in `taken`."""
     numbered = (name if number == 0 else f"{name}.{number}" for number in range(len(taken) + 1))
     return next(each for each in numbered if each not in taken)
 
@@ -37,7 +34,7 @@ class RealFile:
     def write_at(self, offset: int, data: bytes) -> None:
         """Write all of `data` at `offset`; raises OSError."""
         written = os.pwrite(self._descriptor, data, offset)
-        while written < len(data):  # a short write: the next one says why, or goes on
+        while written < len(data):  # after a short write, the next one continues or raises
             written += os.pwrite(self._descriptor, data[written:], offset + written)
 
     def read_at(self, offset: int, length: int) -> bytes:
@@ -68,10 +65,10 @@ class RealFile:
 
 
 class RealDisk:
-    """One directory; satisfies `raft.protocols.Disk`.  Made, with its parents, if it is missing.
+    """A directory that satisfies `raft.protocols.Disk`. It is created, with its parents, if missing.
 
     Raises:
-        StoreError: the path cannot be made or is no directory.
+        StoreError: The path cannot be created or is not a directory.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -105,7 +102,7 @@ class RealDisk:
         os.unlink(name, dir_fd=self._descriptor)
 
     def set_aside(self, name: str, folder: str) -> None:
-        """Move a file into the sub-directory `folder`; a name taken there gets a number; durable after a sync."""
+        """Move a file into the subdirectory `directory`, adding a numeric suffix if the name is taken."""
         with contextlib.suppress(FileExistsError):
             os.mkdir(folder, _DIRECTORY_MODE, dir_fd=self._descriptor)
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._descriptor)
@@ -121,20 +118,19 @@ class RealDisk:
         os.fsync(self._descriptor)
 
     def inode(self) -> str:
-        """``file system:inode`` of the directory; a copy has another one.
+        """Return ``filesystem:inode`` of the directory, which differs for a copy.
 
-        The file system's own id outlives a reboot on ext4 and btrfs; the device's number, which may not, stands in
-        where there is none.
+        The filesystem id survives reboots on ext4 and btrfs. The device number, which may not, is the fallback.
         """
         status = os.fstat(self._descriptor)
         file_system = os.fstatvfs(self._descriptor).f_fsid or status.st_dev
         return f"{file_system:x}:{status.st_ino:x}"
 
     def lock(self) -> None:
-        """Take the directory exclusively until `close` or the end of the process.
+        """Lock the directory exclusively until `close` or process exit.
 
         Raises:
-            StoreLocked: another process has it.
+            StoreLocked: Another process holds the lock.
         """
         descriptor = os.open(LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _FILE_MODE, dir_fd=self._descriptor)
         try:

@@ -1,11 +1,8 @@
-"""Runs one replica's consensus: the only file of `raft` that awaits.
+"""Run a Raft node on asyncio. `Driver` is the public entry point for proposals, reads and membership changes.
 
-Owns: when a turn happens, the threads that wait for the disk, timers, callers' futures, the end.
-Must not know: what a turn does (turns), the protocol (core), files (store), sockets.
-
-While one write is in flight in its thread, turns go on; what piled up meanwhile is the next write.  Any failed
-write, and any exception out of the core or the state machine, ends `run` with that exception: nothing is
-retried.
+The driver adds timers, futures and background threads to `RawNode`. Events are processed while a write is in flight,
+and new entries are batched into the next write. A failed write, or an exception from the core or the state machine, is
+raised from `run` and never retried.
 """
 
 from __future__ import annotations
@@ -36,22 +33,22 @@ _REFILL_S = 1.0
 _REPORT_S = 5.0
 _STOP_S = 10.0
 _LATE_S = 0.001
-"""uvloop's timers count whole milliseconds: one that rings too early is set again and again until it is time."""
+"""Added to timer delays. uvloop rounds to milliseconds, and a timer that fires early would be rearmed in a loop."""
 HAND_OVER_S_MAX = 120.0
-"""Longer than any election timeout, which bounds a hand-over."""
+"""A call deadline longer than any election timeout. The core times a transfer out before this."""
 
 
 class Driver:
-    """One replica.
+    """A running Raft replica.
 
     Args:
-        config: of the core.
-        store: opened for this replica.
-        transport: takes messages for peers.
-        clock, dice, observer: as in `raft.protocols`.
-        machine: what committed entries are applied to.
-        threads: where the disk is waited for; the operating system's unless given.
-        admitted: gives a proposal as the log may have it, or raises SkerryError; as it is unless given.
+        config: Settings for the core.
+        store: This replica's open log store.
+        transport: Sends messages to peers.
+        clock, rng, observer: See `raft.protocols`.
+        machine: The state machine that committed entries are applied to.
+        threads: Runs blocking disk work. Defaults to operating system threads.
+        admit: Validates or transforms each proposal before it is queued, and may raise SkerryError.
     """
 
     def __init__(
@@ -91,36 +88,36 @@ class Driver:
         self._filler = Filler(store, threads, self._from_filler, self._from_thread_end)
         self._lanes = {name: Lane(name, clock, threads, self._from_lane, self._from_thread_end) for name in LaneName}
 
-    # -- for everybody ---------------------------------------------------------------------------
+    # -- public interface --
 
     @property
     def core(self) -> Core:
-        """The core, for reading."""
+        """The core. Do not step or modify it."""
         return self._turns.core
 
     @property
     def counters(self) -> Counters:
-        """What was counted, for metrics."""
+        """Counters for metrics."""
         return self._turns.counters
 
     @property
     def on_role(self) -> list[Callable[[RoleChanged], None]]:
-        """Called with every `RoleChanged`, on the event loop, right after it was carried out; append to it."""
+        """Callbacks run on the event loop after each `RoleChanged`. Append to subscribe."""
         return self._turns.on_role
 
     @property
     def on_members(self) -> list[Callable[[], None]]:
-        """Called on the event loop when another configuration counts, committed or not; append to it."""
+        """Callbacks run on the event loop when a new configuration takes effect. Append to subscribe."""
         return self._turns.on_members
 
     @property
     def on_standing(self) -> list[Callable[[], None]]:
-        """Called on the event loop when `standing` changed; append to it."""
+        """Callbacks run on the event loop when `consistency` changes. Append to subscribe."""
         return self._turns.digester.on_standing
 
     @property
     def standing(self) -> Standing:
-        """What the comparison of the replicas' states says of this one's."""
+        """The result of comparing this replica's state digest with the others'."""
         return self._turns.digester.standing
 
     @property
@@ -135,28 +132,28 @@ class Driver:
 
     @property
     def in_step(self) -> list[str]:
-        """Leading: the followers that are replicated to without having to look for their place, sorted."""
+        """On a leader, the sorted ids of the followers in the REPLICATE state."""
         return [peer for peer, its in sorted(self._turns.core.progress.items()) if its.pace is Pace.REPLICATE]
 
     def status(self) -> DriverStatus:
-        """What this replica knows of itself and, leading, of its followers."""
+        """Return this replica's status, including follower progress if it is the leader."""
         return status_of(self._turns.core, self._turns.applier.index, disk_full=self._store.full)
 
     def receive(self, sender: str, message: Message, store: str) -> None:
-        """Take a message from a peer, whose link's hello said that it runs on `store`; drops it when too many wait."""
+        """Queue a peer's message, or drop it if the inbox is full. `store` comes from the peer's handshake."""
         self._turns.take_message(sender, store, message)
         self._wake()
 
     def peer_gone(self, peer: str) -> None:
-        """The process of `peer` seems to have ended: its link closed, and its machine refuses ours."""
+        """Report that `peer` appears to have exited: its connection closed and reconnecting is refused."""
         self._guard(self._turns.peer_gone, peer)
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Outcome:
-        """Commit and apply one command; callers of one loop iteration share a batch.
+        """Commit and apply a command. Proposals made in the same loop iteration are batched.
 
         Raises:
-            NotLeader, Overloaded, LogFull, DiskFull, ProposalDropped: it certainly did not happen.
-            OutcomeUnknown: it may still happen.
+            NotLeader, Overloaded, LogFull, DiskFull, ProposalDropped: The command was not applied.
+            OutcomeUnknown: The command may still be applied.
         """
         data = self._admitted(data)
         self._turns.check_proposal(data)
@@ -167,13 +164,13 @@ class Driver:
         return outcome
 
     async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
-        """An index confirmed by a quorum round that began after this call, applied here.
+        """Confirm leadership with a new quorum round, and return the read index once it is applied.
 
         Args:
-            wait_s: so long the round may be put off, to be shared with others and with the next heartbeat.
+            wait_s: How long the round may be delayed to share it with other reads or the next heartbeat.
 
         Raises:
-            NotLeader, NoQuorum: nothing may be read from here now.
+            NotLeader, NoQuorum: This replica cannot serve the read now.
         """
         waiter = self._future()
         self._submit_read(waiter, timeout_s=timeout_s, wait_s=wait_s)
@@ -181,10 +178,10 @@ class Driver:
         return index
 
     async def read_point(self, *, timeout_s: float) -> int:
-        """A linearizable read point, applied here: on any replica, and by the leader's lease where there are leases.
+        """Return a linearizable read index once it is applied. Works on any replica and uses leases if enabled.
 
         Raises:
-            NotLeader, NoQuorum: nothing may be read from here now.
+            NotLeader, NoQuorum: This replica cannot serve the read now.
         """
         waiter = self._future()
         self._submit_read(waiter, timeout_s=timeout_s, anywhere=True)
@@ -197,13 +194,13 @@ class Driver:
         self._wake()
 
     async def hand_over(self, to: str | None = None) -> str:
-        """Hand leadership over to voter `to`, or to whoever can take it soonest; returns who leads then.
+        """Transfer leadership to voter `to`, or to the first voter that is ready, and return the new leader.
 
-        It takes an election timeout at most; meanwhile proposals are refused with `not-leader`.
+        This takes at most one election timeout. Proposals fail with `not-leader` meanwhile.
 
         Raises:
-            NotLeader: this replica does not lead.
-            NoSuccessor: nobody took over; this replica goes on.
+            NotLeader: This replica is not the leader.
+            NoSuccessor: No voter took over.
         """
         waiter = self._future()
         self._guard(self._turns.hand_over, self._call(waiter, HAND_OVER_S_MAX, unconfirmed), to)
@@ -211,11 +208,11 @@ class Driver:
         return leader
 
     async def change_members(self, change: Change, *, timeout_s: float) -> int:
-        """Change who belongs to the cluster; returns the entry since which it is so.
+        """Change the cluster's membership and return the index of the resulting configuration.
 
         Raises:
-            NotLeader, MembershipRefused: it was not begun.
-            OutcomeUnknown: it was not finished in time, and may still be.
+            NotLeader, MembershipRefused: The change was not started.
+            OutcomeUnknown: The change did not finish in time, but still may.
         """
         waiter = self._future()
         self._guard(self._turns.change_members, self._call(waiter, timeout_s, unknown), change)
@@ -223,10 +220,10 @@ class Driver:
         return index
 
     async def snapshot(self, index: int, *, timeout_s: float) -> tuple[Snapshot, File]:
-        """A durable snapshot that has everything up to `index`, which is applied here, and its file, to be closed.
+        """Return a durable snapshot that covers the applied `index`, and its open file, which the caller closes.
 
         Raises:
-            SnapshotLate: none was written in time.
+            SnapshotLate: No snapshot was written in time.
         """
         waiter = self._future()
         self._guard(self._turns.want_snapshot, self._call(waiter, timeout_s, no_snapshot), index)
@@ -267,7 +264,7 @@ class Driver:
             await self._close()
 
     async def stop(self) -> None:
-        """End `run` after the write in flight and release the store; who still waits learns that nothing is known."""
+        """Stop `run` after the write in flight and close the store. Pending calls fail."""
         if self._over is None:
             self._store.close()
             return
@@ -291,7 +288,7 @@ class Driver:
         return call_id
 
     def _wake(self) -> None:
-        """Have a turn in this iteration of the loop."""
+        """Schedule a turn, unless one is already scheduled."""
         if not self._turn_due and self._loop is not None:
             self._turn_due = True
             self._loop.call_soon(self._guard, self._turn)
@@ -301,7 +298,7 @@ class Driver:
         self._turns.turn()
 
     def _guard(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Do `work` and what follows from it, unless the driver ended; any failure ends it."""
+        """Run `work`, then submit writes and jobs, apply entries and rearm the timer. Any error stops the driver."""
         if self._over is None or self._over.done():
             return
         turns, now_ns = self._turns, self._clock.now_ns
@@ -309,7 +306,7 @@ class Driver:
         try:
             work(*arguments)
             self._submit_write()
-            if not self._turn_due and turns.settle(started_ns):  # else the turn applies: once an iteration
+            if not self._turn_due and turns.settle(started_ns):  # otherwise the scheduled turn applies
                 self._submit_write()
             for job in turns.jobs():
                 self._lanes[job.lane].submit(job)
@@ -322,7 +319,7 @@ class Driver:
         turns.counters.turns.observe(now_ns() - started_ns)
 
     def _submit_write(self) -> None:
-        """Give the disk what piled up, before anything else takes time."""
+        """Submit the pending write batch, if any, so that the disk works while entries are applied."""
         batch = self._turns.next_batch()
         if batch is not None:
             self._writer.submit(batch)
@@ -339,7 +336,7 @@ class Driver:
             self._filler.request()
 
     def _from_writer(self, written: Written) -> None:
-        """In the writer's thread: bring its answer to the loop."""
+        """Pass a write result from the writer thread to the event loop."""
         self._from_thread(self._guard, self._written, written)
 
     def _from_filler(self, error: BaseException | None) -> None:
@@ -347,7 +344,7 @@ class Driver:
             self._from_thread(self._fail, error)
 
     def _from_lane(self, job: Job) -> None:
-        """In a snapshot thread: bring its answer to the loop."""
+        """Pass a finished job from its thread to the event loop."""
         self._from_thread(self._guard, self._turns.job_done, job)
 
     def _from_thread_end(self) -> None:
@@ -357,7 +354,7 @@ class Driver:
         assert self._loop is not None, "threads run only while the driver does"
         try:
             self._loop.call_soon_threadsafe(work, *arguments)
-        except RuntimeError:  # the loop was closed while the disk took its time: nobody waits any more
+        except RuntimeError:  # the loop closed while the disk was busy, so the result is not needed
             return
 
     # -- time ------------------------------------------------------------------------------------
@@ -382,14 +379,14 @@ class Driver:
         self._turns.report.disk_totals(self._turns.counters)
         self._guard(self._turns.time_writes)
 
-    # -- the end ---------------------------------------------------------------------------------
+    # -- shutdown --
 
     def _fail(self, error: BaseException) -> None:
         if self._over is not None and not self._over.done():
             self._over.set_exception(error)
 
     async def _close(self) -> None:
-        """Answer everybody, let the write in flight end, release the store."""
+        """Fail pending calls, wait for the background threads and close the store."""
         calls = self._turns.calls
         for call_id in self._turns.unstepped():
             calls.fail(call_id, not_running())
@@ -406,7 +403,7 @@ class Driver:
                 for _ in threads:
                     await self._threads_ended.acquire()
         except TimeoutError as error:
-            raise StoreError("the last write did not end", hint="the disk hangs; check it") from error
+            raise StoreError("the last write did not finish", hint="the disk is not responding; check it") from error
         else:
             self._store.close()
         finally:

@@ -1,13 +1,3 @@
-"""Which part of the log and of the hard state has reached this replica's own disk.
-
-Owns: the writes in flight and what their completion proves.  Must not know: files or peers.
-
-Invariant: `index` never counts an entry whose bytes on disk may differ from those in memory.  An
-overwritten suffix is taken out of every write in flight at the moment of overwriting: a late
-completion cannot bring it back, not even when the same (term, index) returns later by another
-write (the ABA race: 5@2, then 5@3, then 5@2 again).
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -16,7 +6,7 @@ from raft.log import Log
 
 
 class _Write:
-    """One `Persist` in flight; `last` shrinks when part of what it wrote is overwritten."""
+    """A `Persist` in flight. `last` shrinks when some of its entries are overwritten."""
 
     __slots__ = ("last", "number", "started_ns", "with_hard_state")
 
@@ -28,12 +18,16 @@ class _Write:
 
 
 class Durability:
-    """Own durability.
+    """Track writes in flight, and so which entries and hard state have reached the local disk.
+
+    Invariant: `index` never covers an entry whose bytes on disk may differ from those in memory. Overwriting a suffix
+    removes it from every write in flight. A late completion therefore cannot mark it durable, even if a later write
+    brings back the same term and index (the ABA race: 5@2, then 5@3, then 5@2 again).
 
     Attributes:
-        index: the log up to here is on disk exactly as it is in memory.
-        hard_state_durable: whether no change of term or vote is still in flight.
-        oldest_write_ns: when the oldest write in flight began, or None when none is.
+        index: The disk matches the in-memory log up to this index.
+        hard_state_durable: Whether no change of term or vote is in flight.
+        oldest_write_ns: When the oldest write in flight started, or None.
     """
 
     def __init__(self, index: int) -> None:
@@ -45,7 +39,7 @@ class Durability:
         self._hard_state_writes = 0
 
     def begin(self, last_index: int, with_hard_state: bool, now_ns: int) -> int:
-        """A write leaves that makes the log durable up to `last_index`; returns its number."""
+        """Register a write that covers the log up to `last_index`, and return its number."""
         self._number += 1
         self._inflight.append(_Write(self._number, last_index, with_hard_state, now_ns))
         self._hard_state_writes += with_hard_state
@@ -53,14 +47,14 @@ class Durability:
         return self._number
 
     def overwritten(self, from_index: int) -> None:
-        """Entries from `from_index` on were replaced in memory: no earlier write vouches for them."""
+        """Stop counting earlier writes for the entries from `from_index` on, which were replaced in memory."""
         self.index = min(self.index, from_index - 1)
         for write in self._inflight:
             write.last = min(write.last, from_index - 1)
 
     def completed(self, number: int, last_term: int, last_index: int, log: Log) -> None:
-        """All writes up to `number` are on disk; the log's end on disk is (last_term, last_index)."""
-        assert number <= self._number, "a write completed that was never asked for"
+        """Mark all writes up to `number` as durable. The log on disk now ends at (last_term, last_index)."""
+        assert number <= self._number, "an unknown write completed"
         proven = 0
         while self._inflight and self._inflight[0].number <= number:
             write = self._inflight.popleft()

@@ -1,13 +1,3 @@
-"""Everything a replica can ask of the world, in the order it must be carried out.
-
-Owns: the outputs of the protocol.  Must not know: how they are carried out.
-
-The contract with the driver: effects are carried out in order.  A `Persist` may stay in
-flight while later steps run, but effects marked "after" wait until every `Persist`
-that came before them is durable; the driver then answers with `Persisted`, and releases them
-after the effects of that step.
-"""
-
 from __future__ import annotations
 
 from enum import StrEnum
@@ -29,8 +19,8 @@ class Role(StrEnum):
 class Persist(Struct, frozen=True, gc=False):
     """Write `hard_state` (if any) and `entries`, replacing the log from the first entry's index on.
 
-    `write` numbers the writes of this process from 1; `Persisted` repeats it.  With `base` the whole log on disk is
-    given up for a snapshot: it begins anew behind `base`, with `entries`.
+    `write` numbers this process's writes from 1 and is echoed by `Persisted`. If `base` is set, a snapshot replaces the
+    whole log on disk, which restarts after `base`.
     """
 
     write: int
@@ -54,7 +44,7 @@ class Apply(Struct, frozen=True, gc=False):
 
 
 class ProposalAppended(Struct, frozen=True, gc=False):
-    """Proposal `id` became entry (term, index); its fate is known when that index is applied."""
+    """Proposal `id` became entry (term, index). Its outcome is known once that index is applied."""
 
     id: int
     term: int
@@ -73,7 +63,7 @@ class ProposalRefused(Struct, frozen=True, gc=False):
 
 
 class ReadReady(Struct, frozen=True, gc=False):
-    """Read `id` may be answered from any state that has applied `index`; `by_lease`: nobody was asked for it."""
+    """Read `id` may be served once `index` is applied. `by_lease` means that no quorum round was needed."""
 
     id: int
     index: int
@@ -89,14 +79,14 @@ class ReadRefused(Struct, frozen=True, gc=False):
 
 
 class HandedOver(Struct, frozen=True, gc=False):
-    """What caller `id` asked for is done: `leader` leads now."""
+    """The leadership transfer of call `id` succeeded, and `leader` is the new leader."""
 
     id: int
     leader: str
 
 
 class HandOverRefused(Struct, frozen=True, gc=False):
-    """Caller `id` gets no hand-over.  `code`: not-leader, no-successor."""
+    """The leadership transfer of call `id` failed. `code`: not-leader or no-successor."""
 
     id: int
     code: str
@@ -104,14 +94,14 @@ class HandOverRefused(Struct, frozen=True, gc=False):
 
 
 class MembersChanged(Struct, frozen=True, gc=False):
-    """What caller `id` asked for is committed, since entry `index` at the latest."""
+    """The membership change of call `id` is committed, at or before entry `index`."""
 
     id: int
     index: int
 
 
 class ChangeRefused(Struct, frozen=True, gc=False):
-    """Caller `id` gets no change of members.  `code`: not-leader, or one of `changes.refusal`, with `why` in words."""
+    """The membership change of call `id` was rejected. `code`: not-leader, or a code from `check_change`."""
 
     id: int
     code: str
@@ -120,7 +110,7 @@ class ChangeRefused(Struct, frozen=True, gc=False):
 
 
 class RoleChanged(Struct, frozen=True, gc=False):
-    """The role, term or known leader changed; `why` in words of the protocol."""
+    """The role, term or known leader changed. `why` is a human-readable reason."""
 
     role: Role
     term: int
@@ -129,14 +119,14 @@ class RoleChanged(Struct, frozen=True, gc=False):
 
 
 class Waits(StrEnum):
-    """Which time-out: that of a silent leader (or majority), or that of a write on the own disk."""
+    """An adaptive timeout: the election timeout, or the timeout for local disk writes."""
 
     ELECTION = "election"
     DISK = "disk"
 
 
 class TimeoutChanged(Struct, frozen=True, gc=False):
-    """A time-out follows what was measured (see `patience`); `why` in words."""
+    """An adaptive timeout changed (see `raft.core.timeouts`). `why` is a human-readable reason."""
 
     waits: Waits
     timeout_ns: int
@@ -144,23 +134,23 @@ class TimeoutChanged(Struct, frozen=True, gc=False):
 
 
 class SlowDisks(Struct, frozen=True, gc=False):
-    """The slow disks now, perhaps none any more: (replica, nanoseconds a write), and nanoseconds on the best."""
+    """The set of slow disks changed. `disks` holds (replica, write latency in ns); `best_ns` is the lowest latency."""
 
     disks: tuple[tuple[str, int], ...]
     best_ns: int
 
 
 class Reconfigured(Struct, frozen=True, gc=False):
-    """Another configuration counts from now on: that of entry `index`; None when there is none any more."""
+    """The configuration of entry `index` is now in effect. None if the log no longer has one."""
 
     index: int
     configuration: Configuration | None
 
 
 class VoteCast(Struct, frozen=True, gc=False):
-    """This replica's vote of `term` for `candidate` is durable; emitted once it is, on `Persisted`.
+    """This replica's vote for `candidate` in `term` is durable. Emitted on `Persisted`.
 
-    `log`: (last term, last index) of its own log when it voted.
+    `log` is the (last term, last index) of the local log at the time of the vote.
     """
 
     term: int
@@ -170,9 +160,9 @@ class VoteCast(Struct, frozen=True, gc=False):
 
 
 class Appended(Struct, frozen=True, gc=False):
-    """Entries first..last of this replica's log became durable; emitted once they are, on `Persisted`.
+    """Entries first..last are durable locally. Emitted on `Persisted`.
 
-    `hashes` are (index, rolling prefix hash): every index of a short range, every 64th of a long one, and `last`.
+    `hashes` holds (index, prefix hash) pairs from `Log.sample_hashes`.
     """
 
     term: int
@@ -191,7 +181,7 @@ class Committed(Struct, frozen=True, gc=False):
 
 
 class SendChunk(Struct, frozen=True, gc=False):
-    """Send `to` a `SnapshotChunk` of `term`: at most `bytes_max` of that snapshot's file from `offset` on."""
+    """Read up to `bytes_max` of the snapshot file at `offset` and send them to `to` as a `SnapshotChunk`."""
 
     to: str
     term: int
@@ -201,33 +191,33 @@ class SendChunk(Struct, frozen=True, gc=False):
 
 
 class TakeChunk(Struct, frozen=True, gc=False):
-    """Write this piece of a snapshot down; answered by `ChunkTaken` or `SnapshotReceived`.  May be dropped."""
+    """Write a received snapshot chunk to disk, then step `ChunkTaken` or `SnapshotReceived`. May be dropped."""
 
     chunk: SnapshotChunk
 
 
 class Restore(Struct, frozen=True, gc=False):
-    """Replace the state machine's state by this snapshot; entries handed out before and not applied are void."""
+    """Restore the state machine from this snapshot, and discard entries that are queued but not yet applied."""
 
     snapshot: Snapshot
 
 
 class TakeSnapshot(Struct, frozen=True, gc=False):
-    """Take a snapshot soon: somebody needs one of an index above `after`."""
+    """Take a snapshot soon, at an index greater than `after`."""
 
     after: int
 
 
 class TakeDigest(Struct, frozen=True, gc=False):
-    """Work out the digest of the state at `index`, if that is what is applied now; answered by `Digested`."""
+    """If `index` is the current applied index, compute the state digest and step `Digested`."""
 
     index: int
 
 
 class Diverged(Struct, frozen=True, gc=False):
-    """The own state at `index` is not what a majority of the voters has: stop using it (see `events.StateDropped`).
+    """The local state at `index` differs from the majority's. Stop using it and step `StateDropped`.
 
-    `digest` is the own one, `agreed` that of the voters `holders`.
+    `digest` is the local digest. `agreed` is the digest of the voters in `holders`.
     """
 
     index: int
@@ -237,9 +227,9 @@ class Diverged(Struct, frozen=True, gc=False):
 
 
 class Split(Struct, frozen=True, gc=False):
-    """At `index` voters have different states, and no majority agrees: writes are halted.  No `digests`: it is over.
+    """The voters' states differ at `index` with no majority, so writes are halted.
 
-    `digests` are (replica, digest) of the voters that are known.
+    `digests` holds the known (replica, digest) pairs. If it is empty, the split has ended.
     """
 
     index: int
@@ -247,7 +237,7 @@ class Split(Struct, frozen=True, gc=False):
 
 
 class Installed(Struct, frozen=True, gc=False):
-    """The log begins behind this snapshot, durably; emitted once it does, on `Persisted`."""
+    """The log on disk now starts after an installed snapshot. Emitted on `Persisted`."""
 
     term: int
     base: Base

@@ -1,10 +1,9 @@
-"""Leader election: pre-vote, votes, stickiness (§5.2, §5.4.1; dissertation §4.2.3, §6.2, §9.6).
+"""Leader election: pre-vote, voting and leader stickiness (§5.2, §5.4.1; dissertation §4.2.3, §6.2, §9.6).
 
-Owns: when a replica campaigns, whom it votes for, when it leads.  Must not know: what a leader then
-sends (replication), or how reads are confirmed.
-
-Invariants: Election Safety, at most one leader a term (one durable vote a voter and term, and majorities
-intersect); Leader Completeness, only a log as up to date as a majority's is elected.
+Invariants:
+- Election Safety: at most one leader per term, because each voter casts one durable vote per term and majorities
+  overlap.
+- Leader Completeness: only a candidate whose log is as up to date as a majority's can win.
 """
 
 from __future__ import annotations
@@ -18,9 +17,12 @@ LOTS = 1 << 16
 
 
 class Ballot:
-    """The answers to one candidacy or trial candidacy: store → granted.
+    """The responses to one vote or pre-vote round.
 
-    `lot` is a trial's; `preferred_to` are the trial candidates that it let stand back.
+    Attributes:
+        votes: Maps store id to whether it granted its vote.
+        tiebreak: Random number that orders competing pre-candidates with equal logs.
+        outranked: Pre-candidates that were already rejected once in favour of this one.
     """
 
     def __init__(self, lot: int = 0) -> None:
@@ -30,25 +32,25 @@ class Ballot:
 
 
 class Elections:
-    """The rules of becoming leader; the methods that may decide an election return whether it is won."""
+    """Campaign and vote. Methods that can decide an election return whether this replica won."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._ballot = Ballot()
 
     def timeout(self, why: str = "no leader was heard within the election timeout") -> None:
-        """The leader was silent for the election timeout: try, without disturbing anyone (pre-vote, §9.6).
+        """Start a pre-vote because the election timeout expired (dissertation §9.6).
 
-        A trial candidacy raises no term, so a replica that cannot win (cut off, or behind) deposes
-        nobody when it returns.
+        A pre-vote does not raise the term, so a partitioned or lagging replica cannot depose the leader when it
+        returns.
         """
         state = self._state
         state.arm_election()
-        if not state.votes:  # it follows whoever leads, and stands for nothing (dissertation §4.2.1)
+        if not state.votes:  # learners never campaign (dissertation §4.2.1)
             state.become(Role.FOLLOWER, None, why)
             return
         if state.disk_stalls():
-            return  # its vote could not be kept, and a term it cannot write only stands in the way
+            return  # it could not persist a new term or vote, and would only disrupt the election
         state.become(Role.PRE_CANDIDATE, None, why)
         self._ballot = Ballot(state.dice.below(LOTS))
         self._ballot.answers[state.config.store_id] = True
@@ -56,20 +58,19 @@ class Elections:
         self._count()
 
     def leader_gone(self, peer: str) -> None:
-        """The leader's process seems to have ended: do not wait for the time-out (DESIGN.md §3, Time-outs).
+        """Start a pre-vote at once if `peer`, whose process appears to have exited, is the leader.
 
-        It is a guess, and costs no safety: a majority must have given the leader up too, or the trial fails, and any
-        message of the leader makes it the leader again.
+        A wrong guess is safe: the pre-vote fails unless a majority has lost the leader too.
         """
         state = self._state
         if state.role is Role.FOLLOWER and state.leader == peer:
             state.leader_heard_ns = -NEVER_NS
-            self.timeout(f"the link of {peer} closed, and its machine refuses ours")
+            self.timeout(f"the connection to {peer} closed and reconnecting is refused")
 
     def stand_in(self, sender: str, message: TimeoutNow) -> None:
-        """The leader hands over to this replica: stand at once and without a trial (dissertation §3.10).
+        """Campaign at once, without a pre-vote, to complete a leadership transfer (dissertation §3.10).
 
-        A repeated or late message finds another term, or this replica a candidate already.
+        Duplicate and late messages are ignored, because the term or role has changed by then.
         """
         state = self._state
         mine = message.term == state.term and state.role is Role.FOLLOWER and state.leader in (None, sender)
@@ -78,7 +79,7 @@ class Elections:
             self._campaign(f"{sender} hands its leadership over", transfer=True)
 
     def _campaign(self, why: str, *, transfer: bool) -> None:
-        """Stand for election in a new term, with the own vote first on disk (§5.2)."""
+        """Become a candidate in a new term. Vote requests wait until the replica's own vote is durable (§5.2)."""
         state = self._state
         state.become(Role.CANDIDATE, None, why, term=state.term + 1, vote=state.id)
         state.arm_election()
@@ -95,7 +96,7 @@ class Elections:
                 self._state.send(peer, request, after_persist=not pre)
 
     def own_vote_durable(self) -> bool:
-        """Count the candidate's own vote, now that a crash cannot undo it; returns whether that elects it."""
+        """Count the candidate's own vote once it is durable, and return whether that wins the election."""
         state = self._state
         if state.role is not Role.CANDIDATE or not state.durability.hard_state_durable:
             return False
@@ -103,11 +104,11 @@ class Elections:
         return self._count()
 
     def answer_pre_vote(self, sender: str, request: VoteRequest) -> None:
-        """Would this replica vote for the sender in that term?  It binds nobody (§9.6).
+        """Reply whether this replica would vote for the sender. The reply is not binding (dissertation §9.6).
 
-        When a leader ends, its followers notice together.  Of two trial candidates the one with the longer log goes
-        on, or with the higher lot, and the other stands back: they would split the vote.  And who is asked by
-        somebody with a shorter log knows that the leader is missed, and waits for nothing more.
+        Followers notice a dead leader at the same time. To avoid a split vote, the pre-candidate with the shorter log,
+        or else the lower tiebreak, withdraws. A follower that gets a request from a replica with a shorter log
+        campaigns at once.
         """
         state = self._state
         free = request.term > state.term and not self._sticks(request)
@@ -117,19 +118,19 @@ class Elections:
         term = request.term if granted else state.term
         state.send(sender, VoteReply(term, granted, True, request.sent_ns))
         if granted and stands and self._place(request) > self._own_place():
-            state.become(Role.FOLLOWER, None, f"{sender} stands too, and goes first")
+            state.become(Role.FOLLOWER, None, f"{sender} is also campaigning and has priority")
             state.arm_election()
         elif free and behind and state.role is Role.FOLLOWER:
             state.election_deadline_ns = state.now_ns
 
     def answer_vote(self, sender: str, request: VoteRequest) -> None:
-        """Grant or refuse this replica's vote of that term (§5.2, §5.4.1)."""
+        """Grant or reject a vote request (§5.2, §5.4.1)."""
         state = self._state
         if request.term > state.term and self._sticks(request):
             state.send(sender, VoteReply(state.term, False, False, request.sent_ns))
             return
         if request.term > state.term:
-            state.become(Role.FOLLOWER, None, f"{sender} stands for election in a newer term", term=request.term)
+            state.become(Role.FOLLOWER, None, f"{sender} is a candidate in a newer term", term=request.term)
         granted = (
             request.term == state.term
             and state.voted_for in (None, sender)
@@ -142,39 +143,39 @@ class Elections:
         state.send(sender, VoteReply(state.term, granted, False, request.sent_ns), after_persist=True)
 
     def count_reply(self, store: str, reply: VoteReply) -> bool:
-        """Count one store's answer, once; returns whether this replica is elected by it."""
+        """Record a store's vote response, and return whether this replica has won."""
         state = self._state
         awaited = Role.PRE_CANDIDATE if reply.pre else Role.CANDIDATE
         asked_term = state.term + 1 if reply.pre else state.term
-        may_differ = reply.pre and not reply.granted  # elsewhere it is of an earlier ballot, or sticks to a leader
+        may_differ = reply.pre and not reply.granted  # other term mismatches come from an old round or a sticky voter
         if state.role is not awaited or (reply.term != asked_term and not may_differ):
             return False
         answers = self._ballot.answers
-        answers[store] = answers.get(store, False) or reply.granted  # an older ballot's late refusal undoes nothing
+        answers[store] = answers.get(store, False) or reply.granted  # a late rejection cannot undo a grant
         return self._count()
 
     def _count(self) -> bool:
         state, answers = self._state, self._ballot.answers
         if jointly_won(state.halves, answers):
             if state.role is Role.CANDIDATE:
-                return state.durability.hard_state_durable  # else it is counted again when it is
+                return state.durability.hard_state_durable  # otherwise recounted once durable
             self._campaign("a majority would vote for it", transfer=False)
         elif jointly_lost(state.halves, answers):
             state.become(Role.FOLLOWER, state.leader, "a majority refused its vote")
         return False
 
     def _sticks(self, request: VoteRequest) -> bool:
-        """Stickiness: while a leader is heard, nobody helps to depose it (§6; dissertation §4.2.3).
+        """Return whether to reject the request because the leader is still active (§6; dissertation §4.2.3).
 
-        Protects liveness: a replica that hears others but not the leader cannot disturb a majority that does.
+        This stickiness stops a replica that cannot reach the leader from disrupting a majority that can.
         """
         return not request.transfer and (self._state.leads or self._state.hears_leader())
 
     def _goes_before(self, sender: str, request: VoteRequest) -> bool:
-        """Whether this trial candidate has precedence over another one.
+        """Return whether this pre-candidate should reject a competing one.
 
-        Not once the other has refused it, perhaps just before it missed the leader itself; and only once, as the own
-        question may have been lost: neither must stand in the way of who can win.
+        It does so at most once per competitor, in case its own request was lost, and never after the competitor has
+        rejected it. Otherwise it could block a replica that can win.
         """
         ballot = self._ballot
         if ballot.answers.get(self._state.members.get(sender, "")) is False or sender in ballot.preferred_to:
@@ -198,7 +199,7 @@ class Elections:
         return (last_term, last_index) >= (log.last_term, log.last_index)
 
     def lead(self) -> None:
-        """Take office; `core` opens the term with a no-op (§8)."""
+        """Become leader. `Core` then appends the new term's no-op (§8)."""
         state = self._state
         assert state.durability.hard_state_durable, "a leader's term is durable before it leads"
         why = " and ".join([self._counted(half) for half in state.halves])

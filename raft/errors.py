@@ -1,8 +1,4 @@
-"""The error base of Skerry and the errors of consensus.
-
-Owns: what every Skerry error carries.  Must not know: HTTP, the command line, or any
-other package; they translate these fields into problem documents and exit codes.
-"""
+"""`SkerryError`, the base class of all Skerry errors, and the errors raised by Raft and its storage."""
 
 from __future__ import annotations
 
@@ -10,16 +6,16 @@ from typing import Any, ClassVar
 
 
 class SkerryError(Exception):
-    """Something failed in a way a person or program can act upon.
+    """A failure that a user or client can act on.
 
     Attributes:
-        code: stable kebab-case name of the failure; part of the public contract.
-        message: what happened, one sentence.
-        hint: what to do now; may be empty only where nothing can be done.
-        retryable: whether the same call may succeed later without a change.
-        outcome: ``"not-done"`` when the call certainly had no effect, ``"unknown"`` when
-            it may still take effect (ask again with the same request id).
-        details: typed extras, such as ``leader`` (replica id or None).
+        code: Stable kebab-case error code; part of the public API.
+        message: What happened, in one sentence.
+        hint: What to do about it. Empty only if nothing can be done.
+        retryable: Whether the same call may succeed later.
+        outcome: ``"not-done"`` if the call certainly had no effect, or ``"unknown"`` if it may still take effect (retry
+            with the same request id).
+        details: Extra fields, such as ``leader`` (a replica id or None).
     """
 
     code: ClassVar[str] = "internal"
@@ -37,7 +33,7 @@ class SkerryError(Exception):
 
 
 class NotLeader(SkerryError):
-    """This replica does not lead; ``details["leader"]`` names the leader if it is known."""
+    """This replica is not the leader. ``details["leader"]`` names the leader if it is known."""
 
     code = "not-leader"
     retryable = True
@@ -51,14 +47,14 @@ class NoQuorum(SkerryError):
 
 
 class NoSuccessor(SkerryError):
-    """Nobody could take the leadership over; this replica goes on leading if it still can."""
+    """No voter took over in a leadership transfer. This replica remains the leader if it can."""
 
     code = "no-successor"
     retryable = True
 
 
 class MembershipRefused(SkerryError):
-    """The leader does not begin this change of members; `code` says which rule speaks against it."""
+    """The leader rejected a membership change. `code` names the rule that it violates."""
 
     def __init__(self, code: str, message: str, *, hint: str) -> None:
         super().__init__(message, hint=hint)
@@ -66,7 +62,7 @@ class MembershipRefused(SkerryError):
 
 
 class Removed(SkerryError):
-    """This replica's store was removed or replaced while it was away; its process ends."""
+    """This replica's store was removed or replaced while it was offline, so the process exits."""
 
     code = "removed"
 
@@ -79,7 +75,7 @@ class ProposalDropped(SkerryError):
 
 
 class OutcomeUnknown(SkerryError):
-    """The deadline passed before the proposal's fate was known."""
+    """The deadline passed before the proposal's outcome was known."""
 
     code = "outcome-unknown"
     retryable = True
@@ -87,7 +83,7 @@ class OutcomeUnknown(SkerryError):
 
 
 class StateDiverged(SkerryError):
-    """The replicated state is not the same everywhere: here it is wrong, or nobody knows where it is right."""
+    """This replica's state differs from the majority's, or the replicas differ and there is no majority."""
 
     code = "state-diverged"
     retryable = True
@@ -108,14 +104,14 @@ class Overloaded(SkerryError):
 
 
 class LogFull(SkerryError):
-    """The log has reached its bound: no snapshot could be written in time to shorten it."""
+    """The log reached its size limit before a snapshot could compact it."""
 
     code = "log-full"
     retryable = True
 
 
 class DiskFull(SkerryError):
-    """The disk has no room for another log segment."""
+    """The disk has no space for another log segment."""
 
     code = "disk-full"
     retryable = True
@@ -152,12 +148,12 @@ class StoreCloned(StoreError):
 
 
 class StoreCorrupt(StoreError):
-    """The log is damaged beyond a torn tail; this store must not vote again."""
+    """The log is corrupt beyond a torn last write. This store must not vote again."""
 
     code = "store-corrupt"
 
 
 class ProtocolViolation(SkerryError):
-    """The peer sent something no correct peer sends; its link is closed."""
+    """A peer sent a message that no correct peer would send."""
 
     code = "protocol-violation"

@@ -1,6 +1,8 @@
-"""Everything that can happen to a replica, as data for `Core.step`.
+"""The inputs (events) and outputs (effects) of `Core.step`.
 
-Owns: the inputs of the protocol.  Must not know: who produces them.
+The driver must execute effects in order. A `Persist` may stay in flight while later steps run, but a `Send` with
+`after_persist` waits until every earlier `Persist` is durable. When a write completes, the driver steps `Persisted`,
+executes that step's effects and then releases the held messages.
 """
 
 from __future__ import annotations
@@ -12,13 +14,13 @@ from raft.messages import Message, Snapshot, SnapshotId
 
 
 class Tick(Struct, frozen=True, gc=False):
-    """Time has come to at least the deadline the core asked for."""
+    """The deadline from `Core.next_deadline_ns` has been reached."""
 
     now_ns: int
 
 
 class Received(Struct, frozen=True, gc=False):
-    """A message arrived from replica `sender`, whose process runs on store `store` (said when its link was made)."""
+    """A message arrived from replica `sender`. `store` is the store id from its connection handshake."""
 
     now_ns: int
     sender: str
@@ -34,14 +36,14 @@ class Proposal(Struct, frozen=True, gc=False):
 
 
 class Proposed(Struct, frozen=True, gc=False):
-    """Callers want these commands replicated, in this order, as one batch."""
+    """A batch of commands to replicate, in order."""
 
     now_ns: int
     proposals: tuple[Proposal, ...]
 
 
 class HandOver(Struct, frozen=True, gc=False):
-    """Caller `id` wants this leader to hand its leadership over: to voter `to`, or to whoever can take it soonest."""
+    """Call `id` requests a leadership transfer to voter `to`, or to the first voter that is ready."""
 
     now_ns: int
     id: int
@@ -49,7 +51,7 @@ class HandOver(Struct, frozen=True, gc=False):
 
 
 class ChangeMembers(Struct, frozen=True, gc=False):
-    """Caller `id` wants this leader to change who belongs to the cluster."""
+    """Call `id` requests a membership change."""
 
     now_ns: int
     id: int
@@ -57,19 +59,19 @@ class ChangeMembers(Struct, frozen=True, gc=False):
 
 
 class PeerGone(Struct, frozen=True, gc=False):
-    """The process of `peer` has ended, as far as can be told: its link closed, and its machine refuses ours."""
+    """The process of `peer` appears to have exited: its connection closed and reconnecting is refused."""
 
     now_ns: int
     peer: str
 
 
 class ReadRequested(Struct, frozen=True, gc=False):
-    """Callers want linearizable reads (dissertation §6.4); one answer an id.
+    """Calls request linearizable reads (dissertation §6.4). Each id gets one response.
 
-    `anywhere`: a read is all they want, so a lease may vouch for it, and a follower may ask its leader.  Otherwise they
-    also want to know that this replica leads, by a majority's word.
-    `wait_ns`: so long they can wait for a round that others begin, or for the next heartbeat, which is one; it comes
-    sooner if need be.
+    Attributes:
+        anywhere: The read may be served by lease or on a follower. If False, a quorum must confirm that this replica is
+            the leader.
+        wait_ns: How long the reads may wait to share a quorum round with other reads or the next heartbeat.
     """
 
     now_ns: int
@@ -79,11 +81,12 @@ class ReadRequested(Struct, frozen=True, gc=False):
 
 
 class Persisted(Struct, frozen=True, gc=False):
-    """A `Persist` is durable: the hard state, and entries up to (term, index).
+    """All writes up to number `write` are durable.
 
-    `last_term`/`last_index` name the last entry of the log at the time of the write, so a
-    suffix overwritten meanwhile never counts as durable (the ABA race).  `full`: the disk has no more room than what is
-    kept for terms and votes.
+    Attributes:
+        last_term, last_index: The end of the log at the time of the write, so that a suffix overwritten since then
+        never counts as durable.
+        full: The disk is full except for the space reserved for terms and votes.
     """
 
     now_ns: int
@@ -94,7 +97,7 @@ class Persisted(Struct, frozen=True, gc=False):
 
 
 class WritesTimed(Struct, frozen=True, gc=False):
-    """In the last few seconds 99 of 100 own writes took at most `write_ns`; 0 = there were none."""
+    """Reports the p99 latency of local writes over the last few seconds; 0 if there were none."""
 
     now_ns: int
     write_ns: int
@@ -108,7 +111,7 @@ class ApplyDone(Struct, frozen=True, gc=False):
 
 
 class Digested(Struct, frozen=True, gc=False):
-    """The state machine's state right after it had applied `index` has this digest (see `messages.Digest`)."""
+    """The digest of the state right after applying `index` has been computed (see `messages.Digest`)."""
 
     now_ns: int
     index: int
@@ -116,20 +119,20 @@ class Digested(Struct, frozen=True, gc=False):
 
 
 class StateDropped(Struct, frozen=True, gc=False):
-    """The state machine's state is given up: nothing is applied to it, no snapshot is taken of it any more."""
+    """The state machine's state has been discarded: no more entries are applied and no snapshots are taken."""
 
     now_ns: int
 
 
 class SnapshotTaken(Struct, frozen=True, gc=False):
-    """An own snapshot is durable: the log before it may go."""
+    """A local snapshot is durable, so the log can be compacted."""
 
     now_ns: int
     snapshot: Snapshot
 
 
 class ChunkTaken(Struct, frozen=True, gc=False):
-    """So much of this incoming snapshot's file is here; the next byte wanted is at `offset`."""
+    """The file of an incoming snapshot has been written up to `offset`."""
 
     now_ns: int
     snapshot: SnapshotId
@@ -137,14 +140,14 @@ class ChunkTaken(Struct, frozen=True, gc=False):
 
 
 class SnapshotReceived(Struct, frozen=True, gc=False):
-    """An incoming snapshot is complete, checked and durable under its name."""
+    """An incoming snapshot is complete, verified and durable."""
 
     now_ns: int
     snapshot: Snapshot
 
 
 class SnapshotLost(Struct, frozen=True, gc=False):
-    """The file of this snapshot cannot be read (any more): nobody can be sent it."""
+    """The file of this snapshot is unreadable, so it cannot be sent to followers."""
 
     now_ns: int
     snapshot: SnapshotId

@@ -1,9 +1,10 @@
-"""The follower's side of log replication (§5.3).
+"""The follower's side of replication: handle AppendEntries (§5.3) and InstallSnapshot (§7).
 
-Owns: accepting, refusing and truncating.  Must not know: what the leader does with the answer.
-
-Invariants: Log Matching, an Append is accepted only where the entry before it is the same here; entries are
-removed only by a real conflict, never because a message was old or short; committed ones never.
+Invariants:
+- Log Matching: an Append is accepted only if the preceding entry matches.
+- Entries are truncated only on a real conflict, never because a message is old or short, and never once committed.
+- An old snapshot never rolls back committed entries.
+- A log that contains a snapshot's last entry keeps all its entries, because it may have acknowledged them (§7).
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from raft.state import State
 
 
 def check(message: Append) -> None:
-    """Refuse what no leader sends, before anything changes.  Raises ProtocolViolation."""
+    """Raise ProtocolViolation if the Append is malformed. Called before any state changes."""
     entries = message.entries
     if message.term < 1 or message.prev_term > message.term:
-        raise ProtocolViolation("an Append whose terms cannot be", term=message.term, prev_term=message.prev_term)
+        raise ProtocolViolation("an Append with invalid terms", term=message.term, prev_term=message.prev_term)
     if not entries:
         return
     first = message.prev_index + 1
@@ -27,20 +28,20 @@ def check(message: Append) -> None:
         raise ProtocolViolation("an Append whose indexes have gaps", first=first, count=len(entries))
     terms = [entry.term for entry in entries]
     if terms[0] < message.prev_term or terms[-1] > message.term or terms != sorted(terms):
-        raise ProtocolViolation("an Append whose entries' terms fall or exceed its own", first=first)
+        raise ProtocolViolation("an Append whose entry terms decrease or exceed its term", first=first)
     if first == 1 and entries[0].kind != CONFIGURATION:
-        raise ProtocolViolation("an Append whose entry 1 founds no cluster", first=first)
+        raise ProtocolViolation("an Append whose entry 1 is not a configuration", first=first)
     for entry in [entry for entry in entries if entry.kind == CONFIGURATION]:
         try:
             decode_configuration(entry.data)
         except UNREADABLE as error:
-            raise ProtocolViolation(f"an Append with a configuration of another kind: {error}", first=first) from None
+            raise ProtocolViolation(f"an Append with an undecodable configuration: {error}", first=first) from None
 
 
 def on_append(state: State, sender: str, message: Append) -> None:
-    """Answer one Append of the current or an earlier term (a later one was adopted before)."""
+    """Handle an Append from the current or an earlier term. The caller has already adopted any later term."""
     if message.term < state.term:
-        state.send(sender, _refusal(state, message, 0, state.log.last_index + 1))  # tells a deposed leader so
+        state.send(sender, _refusal(state, message, 0, state.log.last_index + 1))  # tells a deposed leader the new term
         return
     follow(state, sender, message.term)
     if message.prev_index < state.log.base_index:
@@ -54,8 +55,8 @@ def on_append(state: State, sender: str, message: Append) -> None:
         match = last
     else:
         match = min(last, state.durability.index)
-    # With entries: promised only when all earlier writes are on disk.  Without: only what is there already,
-    # at once, so that a slow disk does not look like a lost follower.
+    # Entries are acknowledged only once they are durable. A heartbeat is answered at once with what is already durable,
+    # so that a slow disk does not look like a lost follower.
     if message.sequence != UNANSWERED:
         reply = AppendReply(state.term, True, match, 0, 0, message.sequence, *_times(state, message))
         state.send(sender, reply, after_persist=match > state.durability.index)
@@ -64,7 +65,7 @@ def on_append(state: State, sender: str, message: Append) -> None:
 
 
 def follow(state: State, sender: str, term: int) -> None:
-    """The leader of the current term was heard (§5.2).  Raises ProtocolViolation when there are two."""
+    """Record contact from the current term's leader (§5.2). Raises ProtocolViolation for a second leader."""
     if state.leads or state.leader not in (None, sender):
         raise ProtocolViolation("a second leader in one term", term=term, sender=sender, leader=state.leader)
     if state.role is not Role.FOLLOWER or state.leader is None:
@@ -73,7 +74,7 @@ def follow(state: State, sender: str, term: int) -> None:
 
 
 def _behind_base(state: State, message: Append) -> Append:
-    """The same Append without what is compacted here: that is committed, so the leader's log has it too (§7)."""
+    """Return the Append without the entries that are compacted here. They are committed, so they match (§7)."""
     base = state.log.base
     last = message.prev_index + len(message.entries)
     if (
@@ -86,14 +87,14 @@ def _behind_base(state: State, message: Append) -> Append:
 
 
 def _take(state: State, entries: tuple[Entry, ...]) -> None:
-    """Append what is new; remove our suffix only from the first entry that really conflicts."""
+    """Append the new entries, truncating the local log only from the first real conflict."""
     log = state.log
     end = entries[-1]
     if entries[0].index > log.last_index:
         state.append(entries)
         return
     if log.matches(end.index, end.term):
-        return  # a repeated message: by Log Matching all of it is here
+        return  # a duplicate: by Log Matching the log has all of these entries
     offset = 0
     while offset < len(entries) and log.matches(entries[offset].index, entries[offset].term):
         offset += 1
@@ -106,7 +107,7 @@ def _take(state: State, entries: tuple[Entry, ...]) -> None:
 
 
 def _conflict(state: State, message: Append) -> AppendReply:
-    """Say where the logs may agree: the conflicting term's first index, or the end of ours (§5.3)."""
+    """Return a rejection whose hint is the first index of the conflicting term, or the end of the log (§5.3)."""
     log = state.log
     if message.prev_index > log.last_index:
         return _refusal(state, message, 0, log.last_index + 1)
@@ -120,5 +121,5 @@ def _refusal(state: State, message: Append, hint_term: int, hint_index: int) -> 
 
 
 def _times(state: State, message: Append) -> tuple[int, int, int]:
-    """What a leader learns from the answer to a timed heartbeat: the round trip, how often to beat, and our disk."""
+    """Return the timing fields of a heartbeat reply: echoed send time, election timeout and write latency."""
     return (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)

@@ -1,13 +1,10 @@
-"""How a cluster begins, and how a replica without a log comes in (DESIGN.md §3, Identity).
+"""Bootstrap a new cluster by writing entry 1, and let empty replicas join an existing cluster.
 
-Owns: who may write entry 1, when, and how the others get it; what an empty or replaced replica asks for.
-Must not know: elections beyond asking for one, or how the leader answers a request to join (membership).
-
-Invariants: at most one entry 1 exists for the stores it names.  Only the first of the initial voters writes it,
-and only after every other one answered, to the store that it has now, that it is empty.  An empty
-replica takes no part in votes, and in replication only when somebody said that a configuration names its very
-store: a wiped disk has forgotten its votes (§5.2) and its acknowledgements (§5.3), so it comes back under a store id
-of its own, and learns before it votes.
+Invariants:
+- At most one entry 1 exists for the stores it lists. Only the first initial voter writes it, and only after every other
+  initial voter has told its current store that it is empty.
+- An empty replica never votes, and accepts entries only once a configuration lists its store. A wiped disk has lost its
+  votes (§5.2) and acknowledgements (§5.3), so it returns with a new store id and starts as a learner.
 """
 
 from __future__ import annotations
@@ -36,7 +33,7 @@ FIRST_GENERATION = 1
 
 
 class Foundings:
-    """The rules of entry 1, for empty and for formed replicas."""
+    """Send and handle bootstrap and join messages."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -47,7 +44,7 @@ class Foundings:
 
     @property
     def ask_deadline_ns(self) -> int:
-        """When to ask again; never for a store that a configuration names, or has named."""
+        """When to send the next requests. Never, once a configuration lists or has retired this store."""
         state = self._state
         if state.votes:
             return NEVER_NS
@@ -60,12 +57,12 @@ class Foundings:
 
     @property
     def joining(self) -> bool:
-        """Whether this replica found others that are a cluster, and waits for them to take it in."""
+        """Whether this replica has found an existing cluster and is waiting to be added."""
         state = self._state
         return state.standing is Standing.OUTSIDE or (state.standing is Standing.EMPTY and bool(self._formed))
 
     def ask(self) -> None:
-        """Ask every peer: one that is empty too for its store, one that is formed to be taken in."""
+        """Send a join request to each peer known to be in a cluster, and a bootstrap request to the others."""
         state = self._state
         self._ask_at_ns = state.now_ns + state.config.beat_ns
         store = state.config.store_id
@@ -75,7 +72,7 @@ class Foundings:
         self._found_if_all_are_empty()
 
     def on_question(self, sender: str, question: FoundingQuestion | JoinRequest) -> bool:
-        """Answer a peer without a log; returns whether it is for the leader to take it in."""
+        """Reply to a peer without a log, and return whether the leader should consider adding it."""
         state = self._state
         store, configuration = question.store_id, state.configuration
         if configuration is None:
@@ -88,10 +85,10 @@ class Foundings:
         return isinstance(question, JoinRequest)
 
     def on_answer(self, sender: str, answer: FoundingAnswer) -> None:
-        """Note whether a peer is empty; one that is not forbids founding until it says otherwise.
+        """Record whether a peer is empty. A non-empty peer blocks bootstrap.
 
-        That it is empty counts only as an answer to the store that is here now: a word to the one that was here before
-        may have been on its way while the cluster was founded, and this disk lost.
+        An "empty" response counts only if it is addressed to the current store. One addressed to a previous store may
+        have been delayed while the cluster was bootstrapped and this disk was lost.
         """
         state = self._state
         if state.configuration is not None:
@@ -109,17 +106,17 @@ class Foundings:
                 self._formed[answer.leader] = True
 
     def on_stranger(self, sender: str) -> None:
-        """Somebody speaks of a log whom only a newer configuration names: a cluster exists, and can be asked there."""
+        """Record that an unknown sender has a log, so a cluster exists and can be joined through it."""
         self._stores.pop(sender, None)
         self._formed[sender] = True
 
     def on_admission(self, admission: Admission) -> None:
-        """A configuration names this store: the log may come, from its first entry or from a snapshot."""
+        """Start accepting entries and snapshots, because a configuration lists this store."""
         if admission.store_id == self._state.config.store_id:
             self._state.invite()
 
     def on_offer(self, sender: str, offer: Founding) -> None:
-        """Take entry 1 if it is one, names this store, and nothing is here yet; acknowledge it once durable."""
+        """Accept entry 1 if the log is empty and the entry lists this store. Acknowledge it once it is durable."""
         state = self._state
         if state.configuration is None:
             if not self._is_for_us(sender, offer.entry):
@@ -130,10 +127,9 @@ class Foundings:
         state.send(sender, AppendReply(FIRST_TERM, True, 1, 0, 0, 0), after_persist=True)
 
     def on_holder(self, store: str) -> bool:
-        """The founder learns which store holds entry 1; returns whether it should stand for election now.
+        """Record that `store` has entry 1, and return whether the bootstrapping replica should campaign now.
 
-        With a majority able to vote there is no leader to wait for: the first election need not
-        wait for a time-out.
+        Once a majority can vote, the first election need not wait for a timeout.
         """
         state = self._state
         if self._holders is None or state.durability.index < 1:
@@ -145,7 +141,7 @@ class Foundings:
         return state.role is Role.FOLLOWER and state.leader is None and state.term == FIRST_TERM
 
     def _first_entry_for(self, sender: str, store: str) -> Founding | None:
-        """Entry 1, if it is still here and names that very store."""
+        """Return a message with entry 1, if it is still in the log and lists this store."""
         log = self._state.log
         if log.first_index > 1 or not len(log):
             return None
@@ -171,7 +167,7 @@ class Foundings:
 
     def _adopt(self, entry: Entry) -> None:
         state = self._state
-        state.become(Role.FOLLOWER, None, "entry 1 founds the cluster", term=max(state.term, FIRST_TERM))
+        state.become(Role.FOLLOWER, None, "entry 1 bootstraps the cluster", term=max(state.term, FIRST_TERM))
         state.append((entry,))
 
     def _is_for_us(self, sender: str, entry: Entry) -> bool:

@@ -1,12 +1,3 @@
-"""Snapshots on the side that gets one (§7, Figure 13; dissertation §5.1).
-
-Owns: when a piece is wanted, what a complete snapshot replaces, and what is kept.  Must not know: files, or how a
-snapshot is cut into pieces.
-
-Invariants: what is committed here is never taken back by an older snapshot; a log that holds the snapshot's last
-entry keeps all its entries, which may be promised to a leader (§7: "retain log entries following it").
-"""
-
 from __future__ import annotations
 
 from raft.effects import Role, TakeChunk
@@ -19,19 +10,19 @@ from raft.replication import commit
 from raft.state import State
 
 
-def check(chunk: SnapshotChunk) -> None:
-    """Refuse what no leader sends, before anything changes.  Raises ProtocolViolation."""
+def check_chunk(chunk: SnapshotChunk) -> None:
+    """Raise ProtocolViolation if the chunk is malformed. Called before any state changes."""
     snapshot = chunk.snapshot
     if chunk.term < 1 or snapshot.index < 1 or not 1 <= snapshot.term <= chunk.term:
-        raise ProtocolViolation("a snapshot whose position cannot be", index=snapshot.index, term=snapshot.term)
+        raise ProtocolViolation("a snapshot with an invalid index or term", index=snapshot.index, term=snapshot.term)
     if chunk.offset + len(chunk.data) > snapshot.size_bytes:
-        raise ProtocolViolation("a piece behind the end of its snapshot", offset=chunk.offset)
+        raise ProtocolViolation("a chunk past the end of its snapshot", offset=chunk.offset)
 
 
 def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
-    """Answer one piece of the current or an earlier term (a later one was adopted before)."""
+    """Handle a chunk from the current or an earlier term. The caller has already adopted any later term."""
     if chunk.term < state.term:
-        state.send(sender, SnapshotReply(state.term, chunk.snapshot, 0))  # tells a deposed leader so
+        state.send(sender, SnapshotReply(state.term, chunk.snapshot, 0))  # tells a deposed leader the new term
         return
     follow(state, sender, chunk.term)
     if wanted(state, chunk.snapshot.index) or not _is_here(state, chunk.snapshot.index, chunk.snapshot.term):
@@ -39,15 +30,15 @@ def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
 
 
 def on_chunk_taken(state: State, event: ChunkTaken) -> None:
-    """A piece is written down, or was not wanted: tell the leader where to go on."""
+    """Tell the leader which offset to send next."""
     if state.role is Role.FOLLOWER and state.leader is not None:
         state.send(state.leader, SnapshotReply(state.term, event.snapshot, event.offset))
 
 
 def on_received(state: State, event: SnapshotReceived) -> bool:
-    """A whole snapshot is here: what it stands for is committed, whoever leads by now.
+    """Install a fully received snapshot if it is still needed, and return whether it replaced the state.
 
-    Returns whether the state machine's state is replaced by it.
+    The snapshot covers only committed entries, so it is valid even if the leader has changed.
     """
     snapshot = event.snapshot
     if take_back(state, snapshot):
@@ -62,7 +53,7 @@ def on_received(state: State, event: SnapshotReceived) -> bool:
 
 
 def _is_here(state: State, index: int, term: int) -> bool:
-    """Whether the log holds what a snapshot stands for; it is committed then, and the leader told."""
+    """If the log already contains the snapshot's last entry, commit and acknowledge it and return True."""
     if index > state.commit_index:
         if not state.log.matches(index, term):
             return False
@@ -72,7 +63,7 @@ def _is_here(state: State, index: int, term: int) -> bool:
 
 
 def _acknowledge(state: State, index: int) -> None:
-    """By Leader Completeness the leader has all that is committed here: it may send entries from there on."""
+    """Acknowledge the committed `index`. By Leader Completeness, the leader's log matches up to there."""
     if state.role is Role.FOLLOWER and state.leader is not None:
         reply = AppendReply(state.term, True, index, 0, 0, 0)
         state.send(state.leader, reply, after_persist=index > state.durability.index)

@@ -1,8 +1,3 @@
-"""Threads for work with snapshots, so that neither the event loop nor the log's writer waits for it.
-
-Owns: jobs, one after another in each lane, and their answers.  Must not know: asyncio, or what a job does.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -13,9 +8,11 @@ from raft.protocols import Clock, Threads
 
 
 class LaneName(StrEnum):
-    """OWN: own snapshots are written, what they made unnecessary is removed.  PEERS: pieces are read and written.
+    """The background threads for jobs.
 
-    DIGEST: digests of the state are worked out.
+    - OWN: Writes local snapshots and deletes obsolete files.
+    - PEERS: Reads and writes snapshot chunks.
+    - DIGEST: Computes state digests.
     """
 
     OWN = "own"
@@ -24,7 +21,7 @@ class LaneName(StrEnum):
 
 
 class Job:
-    """`work` runs in a thread; `then` gets the job on the event loop.  `error` is what `work` raised, or None."""
+    """Blocking work for a background thread. `callback` then gets the job, with `result` or `error`, on the loop."""
 
     def __init__(self, lane: LaneName, work: Callable[[], Any], then: Callable[[Job], None]) -> None:
         self.lane = lane
@@ -35,7 +32,7 @@ class Job:
         self.took_ns = 0
 
     def run(self, clock: Clock) -> None:
-        """Do it; never raises."""
+        """Run the work and record its result or exception. Never raises."""
         started = clock.now_ns()
         try:
             self.result = self._work()
@@ -45,7 +42,7 @@ class Job:
 
 
 class Lane:
-    """One thread; `done` is called in it after each job, `ended` once after `stop`."""
+    """A thread that runs jobs in order. It calls `done` after each job and `on_exit` once after `stop`."""
 
     def __init__(
         self, name: LaneName, clock: Clock, threads: Threads, done: Callable[[Job], None], ended: Callable[[], None]
@@ -59,11 +56,11 @@ class Lane:
         self._thread.start()
 
     def submit(self, job: Job) -> None:
-        """Queue a job; who makes jobs bounds how many there are."""
+        """Queue a job. The caller must bound the number of queued jobs."""
         self._thread.submit(job)
 
     def stop(self) -> None:
-        """End the thread after the jobs that are queued."""
+        """Stop the thread after the queued jobs."""
         self._thread.stop()
 
     def _work(self, job: Job) -> None:

@@ -1,17 +1,3 @@
-"""Reads without a question, the LeaseGuard way: the log is the lease (DESIGN.md §3 of the project).
-
-Owns: how long a leader may answer reads alone, and how long a new one waits before it commits.
-Must not know: who reads, or how entries reach the others (replication).
-
-A committed entry of its own vouches for a leader for the configuration's lease, counted from when it made the entry.
-Whoever is elected after it has that entry (Leader Completeness), and commits nothing until the lease, and what clocks
-may drift apart meanwhile, has gone by since it got the last entry of an earlier term; of what it had when its process
-began or a snapshot came it counts from then.  No message renews a lease: writing does, and a leader that lost its
-majority or its disk loses it by itself.  Nothing rests on stickiness: voters may help to depose a leader at any time.
-
-Invariant: while a leader reads alone, no other leader commits.
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -19,11 +5,19 @@ from collections import deque
 from raft.state import State
 
 FOUNDING_INDEX = 1
-"""The entry that no leader made."""
+"""Index of the bootstrap entry, which no leader wrote."""
 
 
 class Leases:
-    """Empty hands while the configuration has no lease."""
+    """Let the leader serve reads without a quorum round, following LeaseGuard ("the log is the lease").
+
+    Each committed entry of the leader's own term gives it a lease, measured from when it appended the entry. Any later
+    leader has that entry (Leader Completeness). It commits nothing until the lease duration plus clock drift has passed
+    since it last received an entry, installed a snapshot or started. Only writes renew a lease, so a leader that loses
+    its quorum or its disk loses the lease too. Safety does not depend on leader stickiness.
+
+    Invariant: while a leader serves reads by lease, no other leader commits. Inactive if the lease duration is 0.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -32,10 +26,10 @@ class Leases:
         self._vouched_ns: int | None = None
 
     def take_office(self) -> None:
-        """A new leader, before its first entry: leases of the terms before it may still last.
+        """Delay a new leader's commits until the leases of earlier terms have expired.
 
-        Who was handed the leadership by a leader that gave its lease up need not wait; nor need the first leader of
-        all, since whoever read alone committed an entry, which this log would hold.
+        There is no delay if the previous leader released its lease in a transfer, or if this is the cluster's first
+        leader.
         """
         state = self._state
         lease_ns = state.configurations.lease_ns(state.commit_index, longest=True)
@@ -46,7 +40,7 @@ class Leases:
         self._noted, self._vouched_ns = state.log.last_index, None
 
     def advance(self) -> None:
-        """Note when entries were made and which of them is committed; called after every step of a leader."""
+        """Record when entries were appended, and renew the lease as they commit. Called after every leader step."""
         state, made = self._state, self._made
         if state.log.last_index > self._noted:
             self._noted = state.log.last_index
@@ -55,14 +49,14 @@ class Leases:
             self._vouched_ns = made.popleft()[1]
 
     def lasts(self) -> bool:
-        """Whether this leader may answer a read from what it has committed, without asking anybody."""
+        """Return whether this leader may serve a read at its commit index without a quorum round."""
         state = self._state
         if not state.leads or self._vouched_ns is None or state.released_term == state.term:
             return False
         return state.now_ns < self._vouched_ns + state.configurations.lease_ns(state.commit_index, longest=False)
 
     def wants_entry(self) -> bool:
-        """Whether the next reads need a new entry to vouch for them: half of the newest one's lease is over."""
+        """Return whether half of the newest entry's lease has passed, so that a no-op should renew it."""
         state = self._state
         lease_ns = state.configurations.lease_ns(state.commit_index, longest=False)
         newest_ns = self._made[-1][1] if self._made else self._vouched_ns

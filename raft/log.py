@@ -1,12 +1,8 @@
-"""The replicated log in memory: entries, their rolling prefix hashes and cumulative sizes (§5.3).
+"""The in-memory Raft log (§5.3), and tracking of the part that is not yet on disk.
 
-Owns: what the log holds, and the Log Matching comparisons made on it.  Must not know:
-terms of office, peers, or whether an entry is durable or committed.
-
-Three lists run in parallel so that sending, bounding and hashing cost work per batch: `_ends`
-turns "how many entries fit in a message" into one bisection, and a hash is computed once, when
-its entry enters.  Everything is relative to a base (the position before the first entry held), so
-that a prefix can be replaced by a snapshot without renumbering.
+`Log` keeps three parallel lists: entries, rolling prefix hashes and cumulative sizes. Each hash is computed once, and
+finding how many entries fit in a message takes one bisection. Positions are relative to a base, the position before the
+first entry, so compaction does not renumber entries.
 """
 
 from __future__ import annotations
@@ -20,16 +16,16 @@ from google_crc32c import extend as crc32c
 from raft.messages import Base, Entry
 
 ENTRY_OVERHEAD_BYTES = 24
-"""What an entry is charged beyond its data: term, index, kind and framing."""
+"""Size counted per entry in addition to its data: term, index, kind and framing."""
 
 HASH_START = 0x5343_4552_5259_0001
 """The prefix hash of the empty log."""
 
 WHOLE = Base(0, 0, HASH_START)
-"""The base of a log that has all its entries."""
+"""The base of a log that was never compacted."""
 
 MARK_EVERY = 64
-"""Long batches are marked in the trace at indexes divisible by this; short ones at every index."""
+"""For long batches the trace records hashes only at multiples of this index."""
 
 _MASK64 = (1 << 64) - 1
 _MASK32 = (1 << 32) - 1
@@ -37,10 +33,10 @@ _ODD = 0x9E37_79B9_7F4A_7C15
 
 
 def next_hash(previous: int, entry: Entry) -> int:
-    """The 64-bit prefix hash at `entry`, given the hash just before it.
+    """Return the 64-bit prefix hash at `entry`, given the hash before it.
 
-    Two CRCs of different polynomials give 64 independent bits of the data; the multiplication makes
-    the chain depend on the order.  It finds divergence and bugs, not forgery.
+    Two CRCs with different polynomials give 64 independent bits, and the multiplication makes the chain depend on
+    order. This detects divergence and bugs, not forgery.
     """
     data = entry.data
     mixed: int = (crc32c(previous >> 32, data) << 32) | crc32(data, previous & _MASK32)
@@ -48,16 +44,16 @@ def next_hash(previous: int, entry: Entry) -> int:
 
 
 def entry_bytes(data_bytes: int) -> int:
-    """What an entry with `data_bytes` of data counts for in every bound, in bytes."""
+    """Return the size that an entry with `data_bytes` of data counts for in size limits."""
     return data_bytes + ENTRY_OVERHEAD_BYTES
 
 
 class Log:
-    """A gapless run of entries from `first_index` to `last_index`.
+    """Consecutive entries from `first_index` to `last_index`.
 
     Attributes:
-        base_index: the position before the first entry held; what is at or before it is committed and in a snapshot.
-        last_index: index of the newest entry, 0 in a log that never had one.
+        base_index: The position before the first entry. Everything up to it is committed and in a snapshot.
+        last_index: Index of the newest entry; 0 if there never was one.
     """
 
     def __init__(self, entries: Sequence[Entry] = (), base: Base = WHOLE) -> None:
@@ -73,11 +69,11 @@ class Log:
 
     @property
     def base(self) -> Base:
-        """That position, its term and its prefix hash."""
+        """The index, term and prefix hash of the position before the first entry."""
         return Base(self.base_index, self._base_term, self._hashes[0])
 
     def base_at(self, index: int) -> Base:
-        """What the base of the log would be, were it compacted up to `index`."""
+        """Return the base that the log would have if compacted up to `index`."""
         return Base(index, self.term_at(index), self.hash_at(index))
 
     @property
@@ -92,7 +88,7 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all entries held, as the bounds count them."""
+        """Total size of the entries, as counted by `entry_bytes`."""
         return self._ends[-1] - self._ends[0]
 
     def term_at(self, index: int) -> int:
@@ -126,7 +122,7 @@ class Log:
         return self._ends[upto - self.base_index] - self._ends[after - self.base_index]
 
     def fitting(self, after: int, bytes_max: int) -> int:
-        """Last index so that the entries behind `after` stay within `bytes_max`; at least one, if there is one."""
+        """Return the last index such that the entries after `after` fit in `bytes_max`, taking at least one entry."""
         offset = after - self.base_index
         fits = bisect_right(self._ends, self._ends[offset] + bytes_max) - 1
         return self.base_index + max(fits, min(offset + 1, len(self._entries)))
@@ -136,7 +132,7 @@ class Log:
         assert not entries or entries[0].index == self.last_index + 1, "entries must follow the log's end"
         add_hash, add_end = self._hashes.append, self._ends.append
         rolling, end = self._hashes[-1], self._ends[-1]
-        for entry in entries:  # `next_hash`, written out: this loop is the cost of one entry
+        for entry in entries:  # `next_hash` inlined: this loop is the per-entry cost
             data = entry.data
             size = len(data)
             mixed = (crc32c(rolling >> 32, data) << 32) | crc32(data, rolling & _MASK32)
@@ -148,7 +144,7 @@ class Log:
         self.last_index += len(entries)
 
     def truncate(self, from_index: int) -> None:
-        """Remove the entry at `from_index` and all behind it."""
+        """Remove the entry at `from_index` and all later entries."""
         offset = from_index - self.base_index
         assert 0 < offset <= len(self._entries), "truncation outside the log"
         self.last_index = from_index - 1
@@ -160,7 +156,7 @@ class Log:
         """First index of the run of equal terms that ends at or covers `index`."""
         term = self.term_at(index)
         low, high = self.first_index, index
-        while low < high:  # terms never fall along the log, so the run's start can be bisected
+        while low < high:  # terms never decrease along the log, so bisection works
             middle = (low + high) // 2
             if self.term_at(middle) < term:
                 low = middle + 1
@@ -180,7 +176,7 @@ class Log:
         return low if 0 < low <= upto and self.term_at(low) == term else 0
 
     def compact(self, index: int) -> None:
-        """Forget the entries up to `index`: a snapshot stands for them (§7)."""
+        """Drop the entries up to `index`, which a snapshot covers (§7)."""
         offset = index - self.base_index
         assert 0 <= offset <= len(self._entries), "compaction outside the log"
         self.base_index, self._base_term = index, self.term_at(index)
@@ -189,13 +185,13 @@ class Log:
         del self._ends[:offset]
 
     def reset(self, base: Base) -> None:
-        """Forget everything: the log begins anew behind `base` (§7)."""
+        """Drop all entries and restart the log after `base` (§7)."""
         self.base_index = self.last_index = base.index
         self._base_term = base.term
         self._entries, self._hashes, self._ends = [], [base.prefix_hash], [0]
 
     def marks(self, first: int, last: int) -> tuple[tuple[int, int], ...]:
-        """(index, prefix hash) pairs for the trace: all of a short range, every 64th of a long one, always `last`."""
+        """Return (index, prefix hash) pairs for the trace: all of a short range, else every 64th and `last`."""
         hashes, base = self._hashes, self.base_index
         if last - first < 8:
             return tuple(zip(range(first, last + 1), hashes[first - base : last + 1 - base], strict=True))

@@ -1,21 +1,21 @@
-"""What a leader does about the membership: operators' changes, wiped replicas, and making voters of learners.
+"""Drive membership changes on the leader: add and remove members, replace wiped stores and promote learners.
 
-Owns: when a configuration changes, one change at a time (§6; dissertation §4.1, §4.2.1, §4.3).
-Must not know: what configurations are made of (configuration), or how entries reach the others (replication).
+See §6 and dissertation §4.1, §4.2.1 and §4.3. A replica n3 whose store c was wiped returns through these
+configurations:
 
-The way back of a replica whose disk was wiped, as configurations:
-
-    voters n1:a n2:b n3:c                                 n3 asks, with the new store d
-    voters n1:a n2:b | old n1:a n2:b n3:c, learner n3:d    joint: n1 and n2 suffice for both majorities
-    voters n1:a n2:b, learner n3:d                         store c is out for good; d gets the log
-    voters n1:a n2:b n3:d | old n1:a n2:b                  d has caught up
+    voters n1:a n2:b n3:c                                 n3 asks to join with the new store d
+    voters n1:a n2:b | old n1:a n2:b n3:c, learner n3:d   joint: n1 and n2 suffice for both majorities
+    voters n1:a n2:b, learner n3:d                        store c is retired; d receives the log
+    voters n1:a n2:b n3:d | old n1:a n2:b                 d has caught up
     voters n1:a n2:b n3:d
 
-A replica that an operator added comes the same way, from the third line on; one that is removed goes by the second.
+A newly added replica starts at the third line. A removal uses a joint configuration like the second.
 
-Invariants: the next change begins when the one before it is committed, in a term of which something is committed
-(dissertation §4.1 and its erratum of 2015); a store once replaced never comes back; a store votes only when it holds
-a configuration that names it a voter.
+Invariants:
+- A change starts only after the previous one is committed and the leader has committed an entry of its own term
+  (dissertation §4.1 and its 2015 erratum).
+- A replaced store never returns.
+- A store campaigns only if its own log lists it as a voter.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from raft.replication import Replication
 from raft.state import State
 
 SLOW_TIMEOUTS = 8
-"""So many election timeouts a removal waits for voters that are silent, since they may only be slow."""
+"""Election timeouts that a removal waits for unresponsive voters, in case they are only slow."""
 LAG_ENTRIES_MAX = 1024
-"""A learner counts as caught up only when it lacks no more entries than this."""
+"""A learner counts as caught up only if it is at most this many entries behind."""
 
 
 class _Asking(Struct):
-    """A store asks to be taken in: since when without a pause, and when last, in nanoseconds."""
+    """A store's uninterrupted series of join requests: the times of the first and the last."""
 
     store: str
     since_ns: int
@@ -47,7 +47,7 @@ class _Asking(Struct):
 
 
 class _Round(Struct):
-    """A learner is getting everything up to `end`, the log's end when the round began (dissertation §4.2.1)."""
+    """A round in which a learner replicates up to `end`, the last index when it started (dissertation §4.2.1)."""
 
     store: str
     end: int
@@ -55,7 +55,7 @@ class _Round(Struct):
 
 
 class Membership:
-    """The rules of change.  What it remembers ends with the leader's office or is asked for again."""
+    """The leader's membership state. None of it is persisted; a new leader relies on requests being retried."""
 
     def __init__(self, state: State, replication: Replication) -> None:
         self._state = state
@@ -65,11 +65,11 @@ class Membership:
         self._changes: list[ChangeMembers] = []
 
     def start(self) -> None:
-        """A new leader knows of nobody's requests."""
+        """Reset all state after winning an election."""
         self._asking, self._rounds, self._changes = {}, {}, []
 
     def request(self, event: ChangeMembers) -> None:
-        """An operator wants a change; it is begun when those before it are done."""
+        """Queue an operator's change. It starts once the earlier ones are done."""
         state = self._state
         configuration = state.configuration
         if not state.leads or configuration is None:
@@ -81,20 +81,20 @@ class Membership:
             self._changes.append(event)
 
     def asked(self, sender: str, store: str) -> None:
-        """A replica with a store that no configuration names wants to be taken in."""
+        """Record a join request from a store that is not in the configuration."""
         state = self._state
         configuration = state.configuration
         if not state.leads or configuration is None:
             return
         if sender not in state.members and sender not in configuration.addresses:
-            return  # a name that the configuration does not know is an operator's to add
+            return  # an unknown replica id must be added by an operator first
         known, now_ns = self._asking.get(sender), state.now_ns
         if known is None or known.store != store or now_ns - known.last_ns > state.timeout_ns:
             self._asking[sender] = known = _Asking(store, now_ns, now_ns)
         known.last_ns = now_ns
 
     def advance(self) -> None:
-        """Take the next step that is due; called after each step of a leader."""
+        """Start the next configuration change if one is due. Called after every leader step."""
         state = self._state
         if state.settled and not self._asking and not self._changes:
             return
@@ -110,9 +110,9 @@ class Membership:
             if configuration.autoleave:
                 self._replication.reconfigure(leave_joint(configuration))
         elif self._take_up(configuration):
-            pass  # an operator's change comes first
+            pass  # an operator's change takes priority
         elif not state.votes:
-            self._replication.beat()  # the others need no next leader then to know that it is committed
+            self._replication.beat()  # announces the commit, so that followers need not wait for the next leader
             state.become(Role.FOLLOWER, None, "the new configuration, now committed, is without this leader (§4.2.2)")
         elif (wanted := self._replacement(configuration)) is not None:
             self._replication.reconfigure(replace_store(configuration, *wanted))
@@ -121,10 +121,10 @@ class Membership:
         elif configuration.lease_ns != state.config.lease_ns:
             self._replication.reconfigure(replace(configuration, lease_ns=state.config.lease_ns))
         if state.leads:
-            self._replication.advance_commit()  # the own disk may be all that a new quorum needs
+            self._replication.advance_commit()  # the leader's own disk may satisfy the new quorum
 
     def _take_up(self, configuration: Configuration) -> bool:
-        """Answer the changes that are reached or refused, up to one that is begun; returns whether there is one."""
+        """Complete or reject queued changes until one can be started, and return whether one was started."""
         state = self._state
         if self._changes and self._awaits_answers():
             return False
@@ -145,26 +145,26 @@ class Membership:
         return False
 
     def _awaits_answers(self) -> bool:
-        """Whether somebody has not answered this leader yet, and may still do so within the election timeout.
+        """Return whether a follower has not yet replied to this new leader and still has time to.
 
-        Until then a dead replica looks like one that was just heard, and a removal could rely on its vote.
+        Until then a dead replica looks active, and a removal could wrongly count on it.
         """
         since_ns = self._state.now_ns - self._state.timeout_ns
         return any(one.heard_ns == one.began_ns >= since_ns for one in self._state.progress.values())
 
     def _answers(self, replica: str) -> bool:
-        """Whether a replica was heard within the election timeout, by the store that counts."""
+        """Return whether the replica's current store was heard from within the election timeout."""
         state = self._state
         progress = state.progress.get(replica)
         since_ns = state.now_ns - state.timeout_ns
         return replica == state.id or (progress is not None and progress.heard_ns >= since_ns)
 
     def _replacement(self, configuration: Configuration) -> tuple[str, str] | None:
-        """The first replica whose store is to be replaced, and by which.
+        """Return (replica, new store) for the first store that should be replaced or added.
 
-        The new store must have asked for an election timeout without a pause, so that no late message speaks for
-        a disk that is gone; the old one must have been silent for as long, so that two processes under one name do not
-        drive each other out.  Who was added and never came has no old one.
+        The new store must have sent requests for a whole election timeout, so that a delayed message cannot add a store
+        that no longer exists. Any old store must have been silent as long, so that two processes with the same replica
+        id do not keep replacing each other.
         """
         state, timeout_ns = self._state, self._state.timeout_ns
         for replica, asking in sorted(self._asking.items()):
@@ -178,7 +178,7 @@ class Membership:
         return None
 
     def _measure(self, configuration: Configuration) -> None:
-        """Begin a learner's next round when it has all of the last one, late or not."""
+        """Start a new catch-up round for each learner that has none, or that finished the last one too slowly."""
         state = self._state
         for replica in configuration.learners:
             progress, known = state.progress.get(replica), self._rounds.get(replica)
@@ -192,7 +192,7 @@ class Membership:
         return self._state.now_ns - known.began_ns <= self._state.timeout_ns
 
     def _caught_up(self, configuration: Configuration) -> str | None:
-        """A learner that got one round within an election timeout and is near the log's end now."""
+        """Return a learner that finished a round within an election timeout and is close to the end of the log."""
         state = self._state
         for replica in sorted(configuration.learners):
             progress, known = state.progress.get(replica), self._rounds.get(replica)

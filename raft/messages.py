@@ -1,9 +1,7 @@
-"""What replicas say to each other, and the entries they agree on.
+"""Raft wire messages, log entries and the encoding of configurations.
 
-Owns: the wire types of consensus; MessagePack arrays, tagged by a small integer, decoded by
-msgspec into checked types.  Must not know: sockets, files, or what an entry's data means.
-
-Terms and indexes are positive; 0 means "none".  Times are nanoseconds, sizes bytes.
+Messages are MessagePack arrays tagged with a small integer, which msgspec validates while decoding. Terms and indexes
+are positive, and 0 means "none".
 """
 
 from __future__ import annotations
@@ -14,16 +12,16 @@ import msgspec
 from msgspec import Meta, Struct
 
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-"""What decoding raises for bytes that are not what they should be: bad text and deep nesting are no `DecodeError`."""
+"""Exceptions raised when decoding malformed bytes. Invalid UTF-8 and deep nesting do not raise `DecodeError`."""
 
 Term = Annotated[int, Meta(ge=0, lt=1 << 62)]
 Index = Annotated[int, Meta(ge=0, lt=1 << 62)]
 ReplicaId = Annotated[str, Meta(pattern=r"^[a-z][a-z0-9-]{0,30}$")]
 StoreId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}$")]
 Address = Annotated[str, Meta(max_length=262)]
-"""Where a replica is reached, in the transport's words."""
+"""A replica's network address, in the transport's format."""
 Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{1,16}:[0-9a-f]{1,64}$")]
-"""How it was worked out, a colon, and the digest; those worked out in different ways are not compared."""
+"""A state digest as ``algorithm:value``. Digests with different algorithms are not compared."""
 
 TERM_STEP_MAX = 1 << 24
 """How far one message can raise the receiver's term: a month of uninterrupted failed elections.
@@ -32,13 +30,13 @@ Without a limit, one message could raise the term to its maximum, and no later e
 """
 
 ENTRY_BYTES_MAX = 4 << 20
-"""Largest data of one entry."""
+"""Maximum size of one entry's data."""
 
 SNAPSHOT_CHUNK_BYTES_MAX = 1 << 20
-"""Largest piece of a snapshot in one message."""
+"""Maximum size of one snapshot chunk."""
 
 RETIRED_MAX = 256
-"""Replaced stores that a configuration remembers."""
+"""Number of retired stores that a configuration remembers."""
 
 #: Kinds of entry.  NOOP opens a leader's term (§5.4.2, §8); CONFIGURATION is the member list.
 NOOP, COMMAND, CONFIGURATION = 0, 1, 2
@@ -54,23 +52,24 @@ class Entry(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Configuration(Struct, frozen=True, gc=False):
-    """Who may vote, and who only follows.  Encoded as the data of a CONFIGURATION entry.
+    """The cluster's voters and learners, stored as the data of a CONFIGURATION entry.
 
-    Entry 1 of every cluster is the first configuration: it fixes the random cluster id and
-    binds each replica id to the random id of its store (DESIGN.md §3, Identity).
+    Entry 1 holds the first configuration. It fixes the random cluster id and binds each replica id to its random store
+    id.
 
     Attributes:
-        cluster_id, generation: which cluster, and which of its restores.
-        voters: replica id → store id; their majority decides.
-        learners: replicas that get the log and count in no majority (dissertation §4.2.1); one that is also an
-            outgoing voter learns only after the joint configuration.
-        outgoing: not empty in a joint configuration (§6): the old voters, whose majority must agree too.
-        retired: stores that were replaced; they never vote or acknowledge again.  The newest `RETIRED_MAX`.
-        autoleave: whether the leader leaves a joint configuration by itself when it has done its work.
-        addresses: replica id → where it is reached, of those that an operator added.  One that is neither voter nor
-            learner is invited: whatever store asks under its name is taken in.
-        observers: replicas that stay learners until an operator promotes them.
-        lease_ns: how long a committed entry lets the leader that made it answer reads alone (`leases`); 0: not at all.
+        cluster_id: Identifies the cluster.
+        generation: Increases each time the cluster is restored or recovered.
+        voters: Maps replica id to store id. A majority of these is a quorum.
+        learners: Replicas that receive the log but count in no majority (dissertation §4.2.1), unless they are also in
+            `outgoing`.
+        outgoing: The old voters of a joint configuration (§6), whose majority must also agree. Otherwise empty.
+        retired: The last `RETIRED_MAX` removed or replaced stores. They never vote or acknowledge again.
+        autoleave: Whether the leader leaves a joint configuration automatically.
+        addresses: Addresses of the replicas that an operator added. One that is neither voter nor learner yet may join
+            with any store.
+        observers: Replicas that stay learners until an operator promotes them.
+        lease_ns: Duration of the leader's read lease; 0 disables lease reads.
     """
 
     cluster_id: StoreId
@@ -86,14 +85,14 @@ class Configuration(Struct, frozen=True, gc=False):
 
 
 class HardState(Struct, frozen=True, gc=False, array_like=True):
-    """What must survive a crash before it is relied upon (Figure 2, persistent state)."""
+    """The term and vote, which must be durable before they are acted on (Figure 2, persistent state)."""
 
     term: Term
     voted_for: str | None
 
 
 class Base(Struct, frozen=True, gc=False, array_like=True):
-    """Where a log begins: the position before its first entry, and the prefix hash there.  (0, 0, …) is a whole log."""
+    """The position before a log's first entry, and the prefix hash there. Index 0 means nothing was compacted."""
 
     index: Index
     term: Term
@@ -101,13 +100,14 @@ class Base(Struct, frozen=True, gc=False, array_like=True):
 
 
 UNANSWERED = -1
-"""The `sequence` of an Append that only tells of a commit: it is answered by nobody who accepts it."""
+"""The `sequence` of an Append that only announces a commit. Followers do not reply unless they reject it."""
 
 
 class Append(Struct, frozen=True, gc=False, array_like=True, tag=1):
-    """AppendEntries (§5.3); empty `entries` is a heartbeat.  `sequence` numbers quorum rounds; see `UNANSWERED`.
+    """AppendEntries (§5.3). With no `entries`, it is a heartbeat.
 
-    `sent_ns`: of a heartbeat, the leader's clock when it left, which the answer repeats; 0 = not to be timed.
+    `sequence` numbers the quorum rounds (see also `NO_REPLY`). `sent_ns` is the leader's clock when it sent a
+    heartbeat, echoed in the reply to measure the round trip; 0 means untimed.
     """
 
     term: Term
@@ -120,13 +120,14 @@ class Append(Struct, frozen=True, gc=False, array_like=True, tag=1):
 
 
 class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
-    """Answer to `Append`.
+    """The response to `Append`.
 
-    Accepted: `match_index` is the last index known durable here and equal to the leader's.
-    Refused: `match_index` is the Append's `prev_index`; `hint_term`/`hint_index` are the
-    conflicting term and its first index here, or the log's end (§5.3, fast back-up).
-    Answering a timed heartbeat: its `sent_ns`, how long the follower bears silence (`timeout_ns`), and what its disk
-    takes for a write lately (`write_ns`, see `slowness`); else 0.
+    If accepted, `match_index` is the last index that is durable here and matches the leader's log. If rejected, it is
+    the Append's `prev_index`, and the hint gives the conflicting term and its first index, or the end of the log
+    (§5.3).
+
+    A reply to a timed heartbeat echoes `sent_ns` and reports the follower's election timeout (`timeout_ns`) and recent
+    write latency (`write_ns`). Otherwise these are 0.
     """
 
     term: Term
@@ -141,10 +142,10 @@ class AppendReply(Struct, frozen=True, gc=False, array_like=True, tag=2):
 
 
 class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """RequestVote (§5.2, §5.4.1).  With `pre` a trial that changes no term (dissertation §9.6).
+    """RequestVote (§5.2, §5.4.1). With `pre`, it is a pre-vote and changes no term (dissertation §9.6).
 
-    `sent_ns`: the candidate's clock when it asked, which the answer repeats; 0 = not to be timed.
-    `lot`: of a trial, drawn by chance: of two that ask each other, the higher goes on.
+    `sent_ns` is the candidate's clock, echoed in the reply; 0 means untimed. `tiebreak` is random: of two
+    pre-candidates with equal logs, the one with the higher value continues.
     """
 
     term: Term
@@ -157,7 +158,7 @@ class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
 
 class VoteReply(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """Answer to `VoteRequest`; a granted pre-vote carries the term asked for."""
+    """The response to `VoteRequest`. A granted pre-vote carries the requested term."""
 
     term: Term
     granted: bool
@@ -172,9 +173,9 @@ class FoundingQuestion(Struct, frozen=True, gc=False, array_like=True, tag=5):
 
 
 class FoundingAnswer(Struct, frozen=True, gc=False, array_like=True, tag=6):
-    """Whether the sender's store is empty, and which store it is; `asker` is the one that asked.
+    """The sender's store id and whether it is empty. `requester` is the store id from the request.
 
-    `leader` is whom the sender follows: only that one takes anybody in, and who was away may not know it.
+    `leader` is the sender's leader, so that the requester knows where to send its join request.
     """
 
     store_id: StoreId
@@ -184,15 +185,15 @@ class FoundingAnswer(Struct, frozen=True, gc=False, array_like=True, tag=6):
 
 
 class Founding(Struct, frozen=True, gc=False, array_like=True, tag=7):
-    """Entry 1, offered to an empty replica whose store it names; answered by `AppendReply`."""
+    """Entry 1, sent to an empty replica whose store it lists. The response is an `AppendReply`."""
 
     entry: Entry
 
 
 class SnapshotId(Struct, frozen=True, gc=False, array_like=True):
-    """Which snapshot file: the last entry it stands for, its length in bytes and its whole CRC32C.
+    """Identifies a snapshot file by its last included entry, size and CRC32C.
 
-    Two replicas may write the same state in other bytes: only pieces of one file make a file.
+    Two replicas may serialize the same state differently, so chunks of different files must never be mixed.
     """
 
     index: Index
@@ -202,12 +203,12 @@ class SnapshotId(Struct, frozen=True, gc=False, array_like=True):
 
 
 class SnapshotHeader(Struct, frozen=True, gc=False, array_like=True):
-    """What a snapshot says of itself, before the state's bytes (§7: last included index and term, configuration).
+    """Snapshot metadata, stored before the state (§7: last included index and term, and configuration).
 
     Attributes:
-        base: the last entry it stands for, with the prefix hash of the log up to there.
-        tail: where its writer's log began afterwards, at or before `base`: a few entries stay for slow followers.
-        configuration_index, configuration: the configuration in force at `base`, and the entry that brought it.
+        base: The last included entry and the prefix hash there.
+        tail: Where the writer compacted its log to, at or before `base`. Later entries are kept for slow followers.
+        configuration_index, configuration: The configuration in effect at `base`, and the index of its entry.
     """
 
     base: Base
@@ -225,22 +226,22 @@ class Snapshot(Struct, frozen=True, gc=False):
 
     @property
     def index(self) -> int:
-        """The last entry it stands for."""
+        """Index of the last included entry."""
         return self.header.base.index
 
     @property
     def term(self) -> int:
-        """That entry's term."""
+        """Term of the last included entry."""
         return self.header.base.term
 
     @property
     def id(self) -> SnapshotId:
-        """Its name among replicas."""
+        """The id that replicas use to refer to this file."""
         return SnapshotId(self.index, self.term, self.size_bytes, self.checksum)
 
 
 class SnapshotChunk(Struct, frozen=True, gc=False, array_like=True, tag=8):
-    """InstallSnapshot (§7), one piece of the file; empty `data` asks how much the receiver has already."""
+    """One chunk of InstallSnapshot (§7). Empty `data` is a probe that asks how much the receiver already has."""
 
     term: Term
     snapshot: SnapshotId
@@ -249,9 +250,9 @@ class SnapshotChunk(Struct, frozen=True, gc=False, array_like=True, tag=8):
 
 
 class SnapshotReply(Struct, frozen=True, gc=False, array_like=True, tag=9):
-    """Answer to `SnapshotChunk`: the receiver wants the file from byte `offset` on.
+    """The response to `SnapshotChunk`, requesting the file from byte `offset` on.
 
-    That the snapshot is installed is said by an accepting `AppendReply` instead.
+    Once the snapshot is installed, the receiver sends an accepting `AppendReply` instead.
     """
 
     term: Term
@@ -260,21 +261,21 @@ class SnapshotReply(Struct, frozen=True, gc=False, array_like=True, tag=9):
 
 
 class JoinRequest(Struct, frozen=True, gc=False, array_like=True, tag=10):
-    """A replica with a store that no configuration names asks the leader to take it in (§6)."""
+    """A request to the leader to add a store that is not in the configuration (§6)."""
 
     store_id: StoreId
 
 
 class Admission(Struct, frozen=True, gc=False, array_like=True, tag=11):
-    """The sender's configuration names this store: whoever has it may take the log, from nothing."""
+    """Tells an empty replica that a configuration lists its store, so it may accept entries and snapshots."""
 
     store_id: StoreId
 
 
 class TimeoutNow(Struct, frozen=True, gc=False, array_like=True, tag=12):
-    """The leader of `term` hands over: whoever gets this stands for election at once (dissertation §3.10).
+    """Tells the target of a leadership transfer to campaign at once (dissertation §3.10).
 
-    `released`: it answers no more reads by lease in this term, and no earlier leader does.
+    `released` means that neither the sender nor any earlier leader still serves reads by lease.
     """
 
     term: Term
@@ -282,7 +283,7 @@ class TimeoutNow(Struct, frozen=True, gc=False, array_like=True, tag=12):
 
 
 class DigestReport(Struct, frozen=True, gc=False, array_like=True, tag=13):
-    """The sender's state machine, after applying `index`, has this digest; `asks` for the receiver's in return."""
+    """The digest of the sender's state after applying `index`. `wants_reply` requests the receiver's digest."""
 
     index: Index
     digest: Digest
@@ -290,21 +291,21 @@ class DigestReport(Struct, frozen=True, gc=False, array_like=True, tag=13):
 
 
 class RefetchRequest(Struct, frozen=True, gc=False, array_like=True, tag=14):
-    """A follower has given its state up and wants the leader's of some index above `after`; its log it keeps."""
+    """A diverged follower's request for a snapshot with an index greater than `after`."""
 
     term: Term
     after: Index
 
 
 class ReadQuestion(Struct, frozen=True, gc=False, array_like=True, tag=15):
-    """A follower has reads and asks the leader of `term` up to where it must have applied (dissertation §6.4)."""
+    """A follower's request to the leader of `term` for a read index (dissertation §6.4)."""
 
     term: Term
     number: int
 
 
 class ReadAnswer(Struct, frozen=True, gc=False, array_like=True, tag=16):
-    """Answer to `ReadQuestion` `number`, and to those before it: what was acknowledged by then is up to `index`."""
+    """The read index for request `number` and all earlier requests."""
 
     term: Term
     number: int
@@ -334,7 +335,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class _ConfigurationV1(Struct, frozen=True, gc=False, array_like=True):
-    """Without a version: the first field is the cluster id."""
+    """The unversioned encoding, whose first field is the cluster id."""
 
     cluster_id: StoreId
     generation: int
@@ -342,7 +343,7 @@ class _ConfigurationV1(Struct, frozen=True, gc=False, array_like=True):
 
 
 class _ConfigurationV2(Struct, frozen=True, gc=False, array_like=True):
-    """A number first, so that a program that knows only the first version refuses it."""
+    """Starts with a version number, so that a binary that knows only version 1 rejects it."""
 
     version: Literal[2]
     cluster_id: StoreId
@@ -355,9 +356,9 @@ class _ConfigurationV2(Struct, frozen=True, gc=False, array_like=True):
 
 
 class _ConfigurationV3(Struct, frozen=True, gc=False, array_like=True):
-    """With addresses and leases; written only where there are some, so that the version before it reads all others.
+    """Adds addresses, observers and leases. Used only if one of them is set, so older binaries can read the rest.
 
-    A program that knows no leases must not: it would commit while another leader reads by one.
+    A binary without lease support must reject it, or it could commit while another leader reads by lease.
     """
 
     version: Literal[3]
@@ -380,7 +381,7 @@ _v3_decoder = msgspec.msgpack.Decoder(_ConfigurationV3)
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """The data of a CONFIGURATION entry."""
+    """Encode a configuration as the data of a CONFIGURATION entry."""
     c = configuration
     v2 = (c.cluster_id, c.generation, c.voters, c.learners, c.outgoing, c.retired, c.autoleave)
     if c.addresses or c.observers or c.lease_ns:

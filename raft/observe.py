@@ -1,7 +1,4 @@
-"""What consensus did, in the vocabulary of the trace (DESIGN.md §10).
-
-Owns: turning effects into trace events.  Must not know: where they go.
-"""
+"""Raft telemetry: trace events, counters for metrics, and the status report."""
 
 from __future__ import annotations
 
@@ -28,16 +25,16 @@ from raft.protocols import Observer
 from raft.writer import Written
 
 SLOW_NS = 20_000_000
-"""A write that takes longer is worth an event of its own."""
+"""Writes slower than this get their own trace event."""
 
 
 def hex_hash(value: int) -> str:
-    """A prefix hash as the trace writes it: 16 hex digits."""
+    """Format a prefix hash as 16 hex digits."""
     return f"{value:016x}"
 
 
 class Reporter:
-    """Emits for one replica."""
+    """Turn one replica's effects into trace events."""
 
     def __init__(self, observer: Observer, core: Core) -> None:
         self._emit = observer.emit
@@ -45,7 +42,7 @@ class Reporter:
         self._reported = (0, 0, 0)
 
     def recovered(self) -> None:
-        """What the store held at the start of this process: its term and vote, its log, the members it names."""
+        """Trace the term, vote, log and configuration loaded at startup."""
         core, config = self._core, self._core.config
         self._emit(
             "store",
@@ -61,7 +58,7 @@ class Reporter:
             self.configuration(Reconfigured(core.configuration_index, core.configuration))
 
     def _recovered_log(self) -> None:
-        """The log, found durable; with `snapshot`, what it begins with."""
+        """Trace the recovered log and the index of its snapshot, if any."""
         log, last = self._core.log, self._core.last_index
         marks = dict(log.marks(min(log.first_index, last), last))
         begins: dict[str, int] = {}
@@ -81,7 +78,7 @@ class Reporter:
         )
 
     def installed(self, effect: Installed) -> None:
-        """A leader's snapshot stands durably for the whole log up to its index."""
+        """Trace that a snapshot from the leader durably replaced the log."""
         base = effect.base
         ph = hex_hash(base.prefix_hash)
         self._emit(
@@ -97,7 +94,7 @@ class Reporter:
         )
 
     def snapshot(self, operation: str, snapshot: Snapshot, took_ns: int) -> None:
-        """A snapshot was written here, or took the place of the state."""
+        """Trace that a snapshot was written or restored."""
         self._emit(
             "disk",
             op=operation,
@@ -108,56 +105,60 @@ class Reporter:
         )
 
     def note(self, text: str) -> None:
-        """Something that a person should know."""
+        """Trace a human-readable note."""
         self._emit("note", text=text)
 
     def appended(self, effect: Appended) -> None:
-        """Entries became durable here."""
+        """Trace that entries became durable."""
         self._range("append", effect.term, effect.first, effect.last, effect.hashes)
 
     def committed(self, effect: Committed) -> None:
-        """The commit index rose."""
+        """Trace that the commit index advanced."""
         self._range("commit", effect.term, effect.first, effect.last, effect.hashes)
 
     def applied(self, entries: Sequence[Entry]) -> None:
-        """The state machine has these entries."""
+        """Trace that entries were applied."""
         last = entries[-1].index
         self._emit("apply", first=entries[0].index, index=last, ph=hex_hash(self._core.log.hash_at(last)))
 
     def digest(self, index: int, digest: str) -> None:
-        """The state's digest at `index`."""
+        """Trace the state digest at `index`."""
         self._emit("digest", index=index, digest=digest)
 
     def diverged(self, effect: Diverged) -> None:
-        """The own state is not a majority's."""
+        """Trace that the local state differs from the majority's."""
         text = f"the state at {effect.index} has digest {effect.digest}, a majority has {effect.agreed}"
-        self._emit("note", text=f"{text}: it is given up and fetched anew", index=effect.index)
+        self._emit("note", text=f"{text}: discarding it and fetching it from the leader", index=effect.index)
 
     def split(self, effect: Split) -> None:
-        """No majority of the voters has the same state, or that is over."""
+        """Trace the start or end of a split with no majority."""
         told = ", ".join(f"{name} {digest}" for name, digest in effect.digests)
         text = (
-            f"no majority has the same state at {effect.index} ({told}): writes are halted" if told else "writes go on"
+            f"no majority has the same state at {effect.index} ({told}): writes are halted"
+            if told
+            else "writes have resumed"
         )
         self._emit("note", text=text, index=effect.index)
 
     def role(self, effect: RoleChanged) -> None:
-        """Role, term or known leader changed."""
+        """Trace a change of role, term or known leader."""
         self._emit("role", role=effect.role.value, term=effect.term, leader=effect.leader, why=effect.why)
 
     def timeout(self, effect: TimeoutChanged) -> None:
-        """A time-out follows what was measured."""
+        """Trace a change of an adaptive timeout."""
         ms = effect.timeout_ns // 1_000_000
-        what = "election timeout" if effect.waits is Waits.ELECTION else "a write hangs after"
+        what = "election timeout" if effect.waits is Waits.ELECTION else "disk write timeout"
         self._emit("note", text=f"{what} {ms} ms: {effect.why}", waits=effect.waits.value, timeout_ms=ms)
 
     def slow_disks(self, effect: SlowDisks) -> None:
-        """A disk is slow, or no disk is any more."""
+        """Trace a change in the set of slow disks."""
         told = slow_disks_told(effect.disks)
-        self._emit("note", text=f"{told}; on the best, {effect.best_ns / 1e6:.1f} ms" if told else "no disk is slow")
+        self._emit(
+            "note", text=f"{told}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if told else "no disk is slow"
+        )
 
     def configuration(self, effect: Reconfigured) -> None:
-        """Another configuration counts here from now on."""
+        """Trace that a new configuration took effect."""
         members = effect.configuration
         told = {} if members is None else {
             "voters": members.voters, "outgoing": members.outgoing, "learners": members.learners,
@@ -171,15 +172,15 @@ class Reporter:
         )
 
     def vote(self, effect: VoteCast) -> None:
-        """A vote became durable."""
+        """Trace that a vote became durable."""
         self._emit("vote", term=effect.term, candidate=effect.candidate, why=effect.why, log=effect.log)
 
     def violation(self, sender: str, message: Message, violation: ProtocolViolation) -> None:
-        """A peer sent what no correct peer sends."""
+        """Trace that an invalid message was dropped."""
         self._emit("drop", fr=sender, type=type(message).__name__, why=f"protocol-violation: {violation.message}")
 
     def disk(self, written: Written) -> None:
-        """A write was slow or failed; others are in the totals."""
+        """Trace a write if it was slow or failed."""
         if written.error is None and written.duration_ns < SLOW_NS:
             return
         fields = {"op": "append", "bytes": written.size_bytes, "us": written.duration_ns // 1000}
@@ -189,7 +190,7 @@ class Reporter:
             self._emit("disk", **fields)
 
     def disk_totals(self, counters: Counters) -> None:
-        """Writes since the last call, if there were any."""
+        """Trace the totals of the writes since the last call, if there were any."""
         writes = counters.writes
         now = (writes.count, counters.written_bytes, writes.total_ns)
         count, size, took_ns = (new - old for new, old in zip(now, self._reported, strict=True))
@@ -213,12 +214,12 @@ class Reporter:
 
 
 def slow_disks_told(disks: tuple[tuple[str, int], ...]) -> str:
-    """Whose disk is slow, in words; "" when nobody's is."""
+    """Describe the slow disks for users, or return "" if there are none."""
     return "; ".join([f"the disk of {name} is slow: writes take up to {ns / 1e6:.0f} ms" for name, ns in disks])
 
 
 def describe(configuration: Configuration | None) -> str:
-    """Who votes and who learns, in words; stores by their first four digits."""
+    """Describe the voters and learners for users, with store ids shortened to four digits."""
     if configuration is None:
         return "none"
     parts = [
@@ -234,4 +235,4 @@ def describe(configuration: Configuration | None) -> str:
 
 
 def _hexes(marks: Sequence[tuple[int, int]]) -> list[tuple[int, str]]:
-    return [(index, f"{value:016x}") for index, value in marks]  # `hex_hash`, without a call for each
+    return [(index, f"{value:016x}") for index, value in marks]  # `hex_hash` inlined

@@ -1,12 +1,3 @@
-"""What waits for the disk: writes to come, and messages that promise what is not durable yet.
-
-Owns: one write in flight, merging the rest, holding `after_persist` messages back, room on a full disk.
-Must not know: threads, the event loop, or why the core wants anything.
-
-Invariant: a message marked `after_persist` leaves only when every `Persist` before it is durable (Figure 2:
-a server answers after updating its persistent state).
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -20,11 +11,17 @@ from raft.store.log_store import ENTRY_OVERHEAD_BYTES, FRAME_OVERHEAD_BYTES, Log
 from raft.writer import Batch, merge
 
 PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
-"""At most what one proposal takes on disk beyond its data, even alone in its frame."""
+"""Upper bound on a proposal's disk usage beyond its data, even if it is alone in its frame."""
 
 
 class Outflow:
-    """Between the core's effects and the writer.  `persists`: the writes to come."""
+    """Batch pending writes, one in flight at a time, and hold back the messages that depend on them.
+
+    Invariant: a message marked `after_persist` is sent only when every earlier `Persist` is durable (Figure 2).
+
+    Attributes:
+        persists: Writes that have not been submitted yet.
+    """
 
     def __init__(self, store: LogStore) -> None:
         self._store = store
@@ -37,7 +34,7 @@ class Outflow:
         self._writing_bytes = 0
 
     def persist(self, effect: Persist) -> None:
-        """A write to come."""
+        """Queue a write."""
         assert effect.write > self._issued, "writes are numbered upwards"
         self._issued = effect.write
         self._waiting_bytes += FRAME_OVERHEAD_BYTES
@@ -46,14 +43,14 @@ class Outflow:
         self.persists.append(effect)
 
     def hold(self, effect: Send) -> bool:
-        """Whether `effect` has to wait; it is kept then, in order."""
+        """Hold the message if it must wait for a write, and return whether it was held."""
         if not effect.after_persist or self._durable == self._issued:
             return False
         self._held.append((self._issued, effect))
         return True
 
     def begin(self) -> Batch | None:
-        """The next write, if there is one and none is in flight."""
+        """Return the next batch to write, or None if there is none or a write is in flight."""
         if self._writing or not self.persists:
             return None
         batch = merge(self.persists)
@@ -63,27 +60,27 @@ class Outflow:
         return batch
 
     def written(self, write: int) -> None:
-        """The write in flight is durable: everything up to number `write`."""
+        """Record that all writes up to number `write` are durable."""
         self._writing, self._writing_bytes = False, 0
         self._durable = write
 
     def released(self) -> Iterator[Send]:
-        """Messages whose writes are durable, in order; each is given once."""
+        """Remove and yield, in order, the held messages whose writes are durable."""
         while self._held and self._held[0][0] <= self._durable:
             yield self._held.popleft()[1]
 
     # -- a full disk -----------------------------------------------------------------------------
 
     def has_room(self, size_bytes: int) -> bool:
-        """Whether so much more fits, beside all writes to come, into what is allocated or can be."""
+        """Return whether `size_bytes` fit on disk in addition to all pending writes."""
         if not self._store.full:
             return True
         return self._waiting_bytes + self._writing_bytes + size_bytes <= self._store.headroom_bytes
 
     def without_room(self, message: Append) -> Append:
-        """The same Append, without entries if they do not fit: a heartbeat that the leader could have sent.
+        """Return the Append, stripped to a heartbeat if its entries do not fit on disk.
 
-        A follower with a full disk so keeps its leader, its vote and its promises, and falls behind.
+        A follower with a full disk then falls behind, but keeps following its leader and can still vote.
         """
         if not message.entries or self.has_room(
             sum(len(entry.data) + PROPOSAL_OVERHEAD_BYTES for entry in message.entries)

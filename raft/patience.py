@@ -1,30 +1,28 @@
-"""How long a silence is borne before it counts as a failure: a time-out that follows what is measured.
+"""Adapt the election timeout and the disk write timeout to measured latency.
 
-Owns: growing at once, shrinking late, the bounds.  Must not know: what was measured (`state`), or what follows.
-
-A time-out is twice what was seen lately.  One measurement may double it and no more, so that a partition or a hung
-write, which also end in a "measurement", do not make everybody patient for long.  Follows Dynatune (arXiv 2507.15154)
-in measuring while the leader is well; the rule is simpler.
+A timeout is twice the highest recent latency. It grows at once but shrinks slowly. One measurement can at most double
+it, so a partition or a hung write does not inflate it for long. This is a simpler form of Dynatune (arXiv 2507.15154).
 """
 
 from __future__ import annotations
 
 SAMPLES = 100
-"""Measurements in a row that a lower time-out must have sufficed for."""
+"""Number of consecutive low measurements needed before a timeout shrinks."""
 
 _MARGIN = 2
 _STEPS = 8
 
 
 class Patience:
-    """One time-out between `least_ns` and `most_ns`; fixed when they are equal.
+    """A timeout that adapts between `min_ns` and `max_ns`.
 
-    `timeout_ns` is a whole number of eighths of the least, so that it does not change with every measurement.
-    `grew`: whether it is longer than before it was last set.
+    Attributes:
+        timeout_ns: The current value. It moves in steps of `min_ns / 8`, so that it changes rarely.
+        grew: Whether the last update increased it.
     """
 
     def __init__(self, least_ns: int, most_ns: int) -> None:
-        assert 0 < least_ns <= most_ns, "a time-out between its bounds"
+        assert 0 < least_ns <= most_ns, "invalid timeout bounds"
         self.timeout_ns = least_ns
         self.grew = False
         self._least_ns = least_ns
@@ -35,10 +33,10 @@ class Patience:
         self._counted_ns = 0
 
     def measured(self, took_ns: int, now_ns: int) -> bool:
-        """Something that the time-out must outlast took so long; returns whether the time-out changed.
+        """Record a latency that the timeout must exceed, and return whether the timeout changed.
 
-        Measurements that come faster than eight in the least time-out count as one: under load a hundred pass in
-        a moment, and say nothing about the next.
+        At most one sample per `min_ns / 8` counts towards shrinking, because a burst of fast samples says little about
+        the future.
         """
         if self._least_ns == self._most_ns:
             return False
@@ -51,7 +49,7 @@ class Patience:
             return False
         self._counted_ns = now_ns
         self._samples += 1
-        # At most by half: heartbeats come at a quarter of the time-out that was reported last.
+        # Shrink by at most half: the leader sends heartbeats at a quarter of the last reported timeout.
         return self._samples >= SAMPLES and self._set(max(self._highest_ns, self.timeout_ns // 2, self._least_ns))
 
     def _set(self, timeout_ns: int) -> bool:

@@ -1,10 +1,8 @@
-"""What a leader knows of one follower, and how much it may send it unanswered (§5.3).
+"""The leader's view of each follower: replication progress and flow control (§5.3).
 
-Owns: the probe/replicate/snapshot states and the inflight window.  Must not know: the log or other followers.
-
-Invariants: `match < next`; entries up to `match` are durable on the follower and equal to ours;
-the window is counted by log index and bytes, never by messages alone: one acknowledgement
-covers everything up to its index, and lost ones are covered by any later one.
+Invariants:
+- `match < next`, and entries up to `match` are durable on the follower and equal to the leader's.
+- The in-flight window is freed by log index, not per message, so any later acknowledgement makes up for a lost one.
 """
 
 from __future__ import annotations
@@ -17,9 +15,11 @@ from raft.messages import SnapshotId
 
 
 class Pace(StrEnum):
-    """PROBE: where the logs agree is unknown, one message at a time.  REPLICATE: pipelined.
+    """How the leader replicates to a follower.
 
-    SNAPSHOT: what it needs next is compacted; it gets a snapshot, and no entries until it has it.
+    - PROBE: The match point is unknown, so one message is sent at a time.
+    - REPLICATE: Entries are pipelined.
+    - SNAPSHOT: The next entry is compacted, so the follower gets a snapshot before any more entries.
     """
 
     PROBE = "probe"
@@ -28,27 +28,27 @@ class Pace(StrEnum):
 
 
 class Progress:
-    """One follower, as its leader sees it.  Times in nanoseconds, sizes in bytes.
+    """The leader's record of one follower.
 
     Attributes:
-        store: the store that the configuration names; what another one says under the same name does not count.
-        match: highest index known durable there and equal to the leader's.
-        next: index of the next entry to send.
-        commit_sent: highest commit index a message sent there carried.
-        sequence_acked: last quorum round it answered.
-        heard_ns: when its last answer in this term came; `began_ns` before the first.
-        began_ns: since when this leader follows it.
-        timeout_ns, write_ns: how long it says it bears silence, and its disk takes for a write; 0 before it said so.
-        probe_waits: PROBE only: a probe is unanswered; the next waits for an answer or a heartbeat.
-        probed_again: PROBE only: since the last heartbeat a probe was repeated for a follower that took nothing of it.
-        snapshot: which one it gets; None outside of SNAPSHOT, unless it asked for one.
-        chunk_offset: the piece that is unanswered; None while a question is.
-        chunk_bytes: how large pieces may be; adapts, 0 before the first.
-        chunk_waits: the next piece is wanted and waits for its turn (the rate limit).
-        outrun: how often the log outran a snapshot on its way there.
-        refetch_ns: when it last asked for a state to replace its own by; a snapshot then goes beside the entries.
-        leaves: the configuration, by its entry, that is without this follower; 0 while it belongs to the cluster.
-        chunk_sent_ns, patience_ns: when the last piece or question left, and how long its answer is awaited.
+        store: The store id in the configuration. Replies from any other store are ignored.
+        match: Highest index known to be durable on the follower and equal to the leader's.
+        next: Index of the next entry to send.
+        commit_sent: Highest commit index sent to the follower.
+        sequence_acked: Latest quorum round it answered.
+        heard_ns: Time of its last reply in this term; `started_ns` before the first.
+        started_ns: When this leader started tracking it.
+        timeout_ns, write_ns: Its reported election timeout and write latency; 0 until reported.
+        probe_sent: A probe is in flight. The next one waits for a reply or a heartbeat.
+        probed_again: A probe that made no progress was already repeated since the last heartbeat.
+        snapshot: The snapshot being sent, in the SNAPSHOT state or for a refetch.
+        chunk_offset: Offset of the current chunk; None while a snapshot probe is in flight.
+        chunk_bytes: Adaptive chunk size; 0 before the first chunk.
+        chunk_queued: The next chunk is waiting for the rate limiter.
+        chunk_sent_ns, chunk_timeout_ns: When the last chunk or probe was sent, and how long to wait for its reply.
+        snapshot_restarts: How often the log was compacted past the snapshot being sent.
+        refetch_ns: When the follower last requested a refetch.
+        removed_index: Index of the configuration that removes this follower; 0 while it is a member.
     """
 
     def __init__(self, next_index: int, now_ns: int, store: str) -> None:
@@ -82,7 +82,7 @@ class Progress:
         return len(self._inflight)
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
-        """Whether another message with entries may leave now."""
+        """Return whether another message with entries may be sent now."""
         if self.pace is Pace.SNAPSHOT:
             return False
         if self.pace is Pace.PROBE:
@@ -90,7 +90,7 @@ class Progress:
         return len(self._inflight) < messages_max and self.inflight_bytes < bytes_max
 
     def sent(self, last: int, size_bytes: int) -> None:
-        """A message with entries up to `last` left."""
+        """Record that a message with entries up to `last` was sent."""
         if self.pace is Pace.PROBE:
             self.probe_waits = True
             return
@@ -99,10 +99,10 @@ class Progress:
         self.inflight_bytes += size_bytes
 
     def acknowledged(self, match: int) -> bool:
-        """The follower holds everything up to `match`; returns whether that is news.
+        """Record that the follower has all entries up to `match`, and return whether `match` advanced.
 
-        One that is probed, agrees and holds no more than before has taken nothing: the probe was lost, or its disk is
-        full.  It is probed once more a heartbeat; the whole window would go round and round.
+        If a probe is accepted without progress, its entries were lost or the follower's disk is full. The follower then
+        stays in PROBE with one retry per heartbeat, so that the whole window is not resent endlessly.
         """
         if self.pace is Pace.PROBE and self.probe_waits and match <= self.match:
             self.probe_waits, self.probed_again = self.probed_again, True
@@ -122,20 +122,20 @@ class Progress:
         return True
 
     def is_stale_refusal(self, prev_index: int) -> bool:
-        """Whether a refusal of `prev_index` answers a question that was settled since."""
+        """Return whether a rejection of `prev_index` responds to an outdated Append."""
         if self.pace is Pace.SNAPSHOT:
             return True
         return prev_index <= self.match or (self.pace is Pace.PROBE and prev_index != self.next - 1)
 
     def back_up(self, next_index: int, refused_index: int) -> None:
-        """Probe from `next_index`, below the refused index and above what is known to match."""
+        """Switch to PROBE at `next_index`, clamped between `match + 1` and the rejected index."""
         self._inflight.clear()
         self.inflight_bytes = 0
         self.pace, self.probe_waits, self.probed_again = Pace.PROBE, False, False
         self.next = max(self.match + 1, min(next_index, refused_index))
 
     def begin_snapshot(self, snapshot: SnapshotId, patience_ns: int) -> None:
-        """Send `snapshot`, and entries behind it once it is acknowledged."""
+        """Switch to SNAPSHOT. Entries resume after `snapshot` once it is acknowledged."""
         self._inflight.clear()
         self.inflight_bytes = 0
         self.pace, self.probe_waits = Pace.SNAPSHOT, False
@@ -146,7 +146,7 @@ class Progress:
 def following(
     before: Mapping[str, Progress], members: Mapping[str, str], next_index: int, now_ns: int
 ) -> dict[str, Progress]:
-    """Progress of `members` (replica id → store id) after a change: who stays goes on, who is new is probed."""
+    """Return progress for `members` (replica id to store id), keeping existing records and probing new stores."""
     return {
         replica: before[replica]
         if replica in before and before[replica].store == store

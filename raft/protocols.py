@@ -1,7 +1,6 @@
-"""What consensus needs from the world, as protocols.
+"""Interfaces that Raft needs injected: clock, RNG, threads, disk, transport, tracing and state machine.
 
-Owns: the seams where clock, dice, threads, disk, network and observation are injected.
-Must not know: any implementation.  Real ones live in `cluster`, simulated ones in `chaos`.
+Production and the simulator provide different implementations.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ Item_contra = TypeVar("Item_contra", contravariant=True)
 
 
 class Clock(Protocol):
-    """Time as intervals; never the wall clock."""
+    """A monotonic clock, never the wall clock."""
 
     def now_ns(self) -> int:
         """Nanoseconds on a clock that counts suspended time too (CLOCK_BOOTTIME)."""
@@ -24,7 +23,7 @@ class Clock(Protocol):
 
 
 class Dice(Protocol):
-    """The only source of chance."""
+    """The only source of randomness."""
 
     def below(self, bound: int) -> int:
         """A uniform integer in ``[0, bound)``; ``bound >= 1``."""
@@ -36,29 +35,29 @@ class Dice(Protocol):
 
 
 class Worker(Protocol[Item_contra]):
-    """One thread beside the event loop, which works off what it is given, in order."""
+    """A background thread that processes submitted items in order."""
 
     def start(self) -> None:
-        """Begin; called once, before anything is submitted."""
+        """Start the thread. Called once, before anything is submitted."""
         ...
 
     def submit(self, item: Item_contra) -> None:
-        """Queue one item; never blocks, as whoever submits bounds how many there are."""
+        """Queue an item without blocking. The caller must bound the number of queued items."""
         ...
 
     def stop(self) -> None:
-        """End after what is queued; called once."""
+        """Stop after the queued items. Called once."""
         ...
 
 
 class Threads(Protocol):
-    """Where work goes that may block."""
+    """A factory of threads for blocking work."""
 
     def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> Worker[Item]:
-        """A worker that is not started yet.
+        """Create a worker without starting it.
 
-        In its thread it calls `work` with each item, and `ended` once after `stop`; `work` does not raise.
-        Both get back to the event loop by ``call_soon_threadsafe`` alone.
+        The worker's thread calls `work` for each item, and `on_exit` once after `stop`. `work` must not raise. Both may
+        reach the event loop only through ``call_soon_threadsafe``.
         """
         ...
 
@@ -72,52 +71,52 @@ class Transport(Protocol):
 
 
 class Observer(Protocol):
-    """Receives what happened, in the vocabulary of the trace (DESIGN.md §10)."""
+    """A sink for trace events."""
 
     def emit(self, kind: str, /, **fields: Any) -> object:
-        """Record one event; must not raise and must not block.  What it returns is not looked at."""
+        """Record one event. Must not raise or block. The return value is ignored."""
         ...
 
 
 class Frozen(Protocol):
-    """The state as it was at one index, held still while the state machine goes on."""
+    """An immutable view of the state at one index, usable while the state machine keeps applying entries."""
 
     def chunks(self) -> Iterator[bytes]:
-        """The serialised state, a piece at a time (any sizes, none above 16 MiB).
+        """Yield the serialized state in chunks of at most 16 MiB.
 
-        Consumed once and in one thread that is not the event loop's, beside `apply`; it must not look at
-        anything that `apply` changes.
+        Consumed once, in a background thread and concurrently with `apply`, so it must not read anything that `apply`
+        modifies.
         """
         ...
 
     def digest(self) -> str:
-        """Which state it is, as in `messages.Digest`: the same for the same state, on every replica.
+        """Return a `messages.Digest` that is equal on all replicas with the same state.
 
-        Called in one thread that is not the event loop's, as `chunks` is, and never on the same object.
+        Called in a background thread. Each object is used for either `chunks` or `digest`, never both.
         """
         ...
 
     def release(self) -> None:
-        """Let go of what was held; called once, on the event loop, after `chunks` or `digest` ended or failed."""
+        """Release the view. Called once on the event loop, after `chunks` or `digest` has finished or failed."""
         ...
 
 
 class StateMachine(Protocol):
-    """What committed entries are applied to."""
+    """The replicated state machine that committed entries are applied to."""
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[Any]:
-        """Apply committed entries in index order; returns one result an entry."""
+        """Apply committed entries in index order and return one result per entry."""
         ...
 
     def freeze(self) -> Frozen:
-        """Hold the state still as it is now, right after an `apply`; short, as the event loop waits for it."""
+        """Return an immutable view of the current state. Must be fast, because it runs on the event loop."""
         ...
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Replace the whole state by a frozen one that had applied (index, term); `apply` goes on at index + 1.
+        """Replace the state with a snapshot taken at (index, term). `apply` continues at index + 1.
 
-        `chunks` are the frozen state's bytes, cut anywhere.  Called on the event loop, before the first `apply` or
-        between two of them.  Raises ValueError if they make no state; the state then counts as lost.
+        `chunks` holds the serialized state, split at arbitrary points. Called on the event loop, never during `apply`.
+        Raises ValueError if the data is invalid; the old state is then lost.
         """
         ...
 
@@ -166,9 +165,9 @@ class Disk(Protocol):
         ...
 
     def set_aside(self, name: str, folder: str) -> None:
-        """Move a file out of the way into the sub-directory `folder`, made if missing, over nothing that is there.
+        """Move a file into the subdirectory `directory`, creating it if needed and overwriting nothing.
 
-        Durable after `sync_directory`; `names` does not list it any more.
+        Durable after `sync_directory`. `names` no longer lists the file.
         """
         ...
 

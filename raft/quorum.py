@@ -1,12 +1,10 @@
-"""Majorities: how many replicas must agree, and on what (§5.2, §5.3, §6).
+"""Quorum arithmetic for simple and joint configurations (§5.2, §5.3, §6).
 
-Owns: the arithmetic.  Must not know: terms, logs or time.
+All safety rests on any two majorities of the same voters overlapping. A joint configuration needs a separate majority
+of the old and of the new voters, so that quorums of consecutive configurations overlap too. A majority of their union
+is not enough.
 
-Invariant: two majorities of the same voters share a voter; every safety argument rests on it.  While a
-configuration is joint, the old voters and the new ones must agree *each by a majority of their own* (§6): then any
-two quorums of neighbouring configurations share a voter too.  A majority of the union of both would not do.
-
-Voters are named by their store ids: a replica that comes back with another disk is another voter.
+Voters are identified by store id, so a replica that returns with a new disk is a different voter.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 Halves = tuple[tuple[str, ...], ...]
-"""The sets of voters that must each agree: one, or two while a configuration is joint; none of them empty."""
+"""The voter sets that must each reach a majority: one, or two in a joint configuration. No set is empty."""
 
 
 def majority(voters: int) -> int:
@@ -23,36 +21,35 @@ def majority(voters: int) -> int:
 
 
 def agreed(values: Sequence[int]) -> int:
-    """The highest value that a majority reached, each voter having reached its own of `values`.
+    """Return the highest value that a majority has reached, given one value per voter.
 
-    With match indexes this is the commit candidate; with times of last contact it is since when a
-    majority has been in contact; with acknowledged rounds it is the last round a majority confirmed.
+    Used for match indexes (the commit index), last contact times (check-quorum) and acknowledged rounds (ReadIndex).
     """
-    assert values, "a quorum of nobody"
-    return sorted(values)[(len(values) - 1) // 2]  # as many as make a majority reached it, or more
+    assert values, "a quorum needs voters"
+    return sorted(values)[(len(values) - 1) // 2]
 
 
 def won(granted: int, voters: int) -> bool:
-    """Whether `granted` votes elect."""
+    """Return whether `granted` votes are a majority."""
     return granted >= majority(voters)
 
 
 def lost(refused: int, voters: int) -> bool:
-    """Whether, after `refused` refusals, the rest can no longer elect."""
+    """Return whether `rejected` votes make a majority impossible."""
     return voters - refused < majority(voters)
 
 
 def jointly_agreed(halves: Halves, reached: Mapping[str, int]) -> int:
-    """The highest value that a majority of every half reached; a voter without a value has reached 0."""
-    assert halves, "a quorum of nobody"
+    """Return the highest value that a majority of every half has reached. Missing voters count as 0."""
+    assert halves, "a quorum needs voters"
     return min([agreed([reached.get(voter, 0) for voter in half]) for half in halves])
 
 
 def jointly_won(halves: Halves, answers: Mapping[str, bool]) -> bool:
-    """Whether the voters that said yes are a majority of every half."""
+    """Return whether a majority of every half granted its vote."""
     return all(won(sum([answers.get(voter, False) for voter in half]), len(half)) for half in halves)
 
 
 def jointly_lost(halves: Halves, answers: Mapping[str, bool]) -> bool:
-    """Whether some half can no longer come to a majority."""
+    """Return whether some half can no longer reach a majority."""
     return any(lost(sum([not answers.get(voter, True) for voter in half]), len(half)) for half in halves)

@@ -1,14 +1,10 @@
-"""Linearizable reads without writing to the log: ReadIndex (dissertation §6.4).
+"""Linearizable reads without log writes: ReadIndex (dissertation §6.4) and leader leases.
 
-Owns: which reads wait, and for what.  Must not know: what is read, or how long a lease lasts (leases).
+Invariant: a read sees every write acknowledged before the read was requested. The read index comes from a leader that
+has committed an entry of its own term. It is released only after a majority answers a heartbeat round that started
+after the request, which proves that no newer leader existed then. A valid lease replaces the round.
 
-Invariant: a read sees every write acknowledged before it was asked.  Its index is taken from a leader that
-has committed an entry of its own term (so it knows all commits of earlier ones), and is released
-only when a majority answered a round begun after the question: no newer leader existed then.  Where the configuration
-has leases, one that lasts stands for the round.
-
-A follower asks its leader for the index, and answers from its own state.  A later answer covers earlier questions, so a
-lost one costs nothing but the time until the next.
+A follower gets the read index from the leader and serves the read from its own state.
 """
 
 from __future__ import annotations
@@ -24,16 +20,19 @@ from raft.replication import Replication
 from raft.state import NEVER_NS, State
 
 ROUNDS_MAX = 4
-"""Rounds that reads begin while others are under way; later questions share the next one, or the next heartbeat."""
+"""Maximum concurrent quorum rounds for reads. Further reads share the next round or heartbeat."""
 
 Asked = int | tuple[str, int]
-"""Who waits for an index: a caller here by id, or a follower with the number of its question."""
+"""A local call id, or (follower, request number) for a forwarded read."""
 
 
 class Reads:
-    """Reads asked of this replica and not answered yet.  `ask_deadline_ns`: when a follower asks its leader again.
+    """Pending reads on a leader or follower.
 
-    Those that wait for the next round do so in `_waiting`; `_pressing` says that one of them wants it now.
+    Reads wait in `_waiting` for the next quorum round. `_urgent` means that one of them needs the round to start now.
+
+    Attributes:
+        retry_deadline_ns: When a follower resends its request to the leader.
     """
 
     def __init__(self, state: State, replication: Replication, leases: Leases) -> None:
@@ -49,7 +48,7 @@ class Reads:
         self.ask_deadline_ns = NEVER_NS
 
     def request(self, event: ReadRequested) -> None:
-        """Queue reads, or refuse those that want this replica to lead when another does; `advance` does the rest."""
+        """Queue, forward or reject reads. `advance` completes the queued ones."""
         state = self._state
         if state.leads and not state.diverged:
             if event.wait_ns and state.progress and self._knows_all_commits():
@@ -63,14 +62,14 @@ class Reads:
             state.effects += [ReadRefused(read, "not-leader", state.leader) for read in event.ids]
 
     def beat(self) -> None:
-        """The leader's heartbeat is due: it is a round, if anybody waits for one."""
+        """Send the leader's heartbeat, as a quorum round if reads are waiting."""
         if self._waiting and self._knows_all_commits():
             self._begin_round()
         else:
             self._replication.beat()
 
     def advance(self, *, may_write: bool) -> None:
-        """Release what a majority has confirmed, and begin the next round if there is one to begin."""
+        """Release the reads that a majority has confirmed, and start the next round if needed."""
         state = self._state
         if self._questions:
             self._follow_up()
@@ -85,14 +84,14 @@ class Reads:
         if not self._pressing or len(self._rounds) >= ROUNDS_MAX or not self._knows_all_commits():
             return
         if may_write and self._leases.wants_entry():
-            self._replication.append_noop()  # for the reads after these
+            self._replication.append_noop()  # renews the lease for later reads
         self._begin_round()
         self._release()
 
     # -- the leader ----------------------------------------------------------------------------
 
     def on_question(self, sender: str, question: ReadQuestion) -> None:
-        """A follower has reads.  One that is not answered asks again, or learns of another leader."""
+        """Queue a follower's read request. If it is ignored, the follower retries or finds the new leader."""
         state = self._state
         if state.leads and question.term == state.term and not state.diverged:
             self._take(((sender, question.number),), by_lease=True)
@@ -133,7 +132,7 @@ class Reads:
             self._answer(asked, index)
 
     def _refuse_all(self) -> None:
-        """Leadership ended while they waited, or the state turned out to be wrong."""
+        """Reject all pending reads, because leadership was lost or the state diverged."""
         asked = [one for _, _, batch in self._rounds for one in batch] + self._waiting
         self._rounds.clear()
         self._waiting, self._pressing = [], False
@@ -147,17 +146,17 @@ class Reads:
     # -- a follower ----------------------------------------------------------------------------
 
     def on_answer(self, answer: ReadAnswer) -> None:
-        """The leader says up to where to apply: for that question, and for those asked before it."""
+        """Release the reads of this request and of all earlier ones."""
         if answer.term != self._state.term or answer.number not in self._questions:
-            return  # of another leader, or of this replica's life before
+            return  # from another leader, or meant for a previous process
         for number in [each for each in self._questions if each <= answer.number]:
             self._answer(self._questions.pop(number), answer.index)
 
     def _ask(self, ids: tuple[int, ...]) -> None:
         state = self._state
-        assert state.leader is not None, "there is somebody to ask"
+        assert state.leader is not None, "the leader must be known"
         if not self._number:
-            self._number = int.from_bytes(state.dice.token(6))  # no answer to a former life fits
+            self._number = int.from_bytes(state.dice.token(6))  # so that responses to a previous process never match
         self._number += 1
         self._questions[self._number] = ids
         self._asked_of = (state.term, state.leader)
@@ -165,9 +164,9 @@ class Reads:
         state.send(state.leader, ReadQuestion(state.term, self._number))
 
     def _follow_up(self) -> None:
-        """Ask again after a while, or when another replica leads; nobody can be asked while none does.
+        """Retry after a timeout or a leader change, or reject the reads if there is no leader.
 
-        What was asked stays open beside the new question: its answer may only be slow.
+        Earlier requests stay pending, because their responses may only be slow.
         """
         state = self._state
         if (state.term, state.leader) == self._asked_of and state.now_ns < self.ask_deadline_ns:

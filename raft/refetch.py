@@ -1,15 +1,3 @@
-"""Getting a state that was given up anew from the leader, while log and vote stay.
-
-Owns: when a follower asks, what a leader sends it, and what is applied again afterwards.
-Must not know: why the state was given up (digests), or files.
-
-The follower wants a snapshot newer than its own newest, whose state may be wrong too: a restart must find the right one
-first.  Its log goes on from there, since it begins at or before its own snapshot.  It asks as long as it wants one,
-and the leader sends as long as it is asked; entries go on beside it, and are acknowledged.
-
-Invariants: nothing leaves the log, and the commit index never goes back; what is applied again is what was committed.
-"""
-
 from __future__ import annotations
 
 from raft.effects import Apply, Restore, Role, TakeSnapshot
@@ -21,9 +9,13 @@ from raft.state import NEVER_NS, State
 
 
 class Refetch:
-    """One replica's side of it, whichever that is.
+    """Replace a diverged follower's state with a snapshot from the leader. Implements both sides.
 
-    `ask_deadline_ns`: when the leader is asked (again); `NEVER_NS` while the state is our own.
+    The snapshot must be newer than the follower's own latest one, which may be wrong too and would be loaded on
+    restart. The follower keeps its log, vote and commit index, and keeps acknowledging entries during the transfer.
+
+    Attributes:
+        retry_deadline_ns: When to send the next request; `NEVER_NS` if no refetch is in progress.
     """
 
     def __init__(self, state: State, replication: Replication) -> None:
@@ -34,14 +26,14 @@ class Refetch:
     # -- the follower --------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """The state is given up, and no own snapshot will be taken of it any more."""
+        """Start refetching. The state has been discarded and no more local snapshots are taken of it."""
         state = self._state
         state.diverged = True
         state.refetch_after = state.snapshot.index if state.snapshot is not None else 0
         self.ask_deadline_ns = state.now_ns
 
     def advance(self) -> None:
-        """Ask the leader, if it is time to; called after every step while there is a deadline."""
+        """Send a request to the leader if one is due. Called after every step during a refetch."""
         state = self._state
         if state.refetch_after is None:
             self.ask_deadline_ns = NEVER_NS
@@ -53,7 +45,7 @@ class Refetch:
     # -- the leader ----------------------------------------------------------------------------
 
     def on_request(self, sender: str, request: RefetchRequest) -> None:
-        """Send the newest snapshot beside the entries, or have one taken that is new enough."""
+        """Send the latest snapshot alongside normal replication, or take one if it is too old."""
         state = self._state
         progress = state.progress.get(sender)
         if not state.leads or request.term != state.term or progress is None or state.diverged:
@@ -62,20 +54,24 @@ class Refetch:
         if state.snapshot is not None and state.snapshot.index > request.after:
             sent = progress.snapshot
             if sent is None or (sent.index <= request.after and progress.pace is not Pace.SNAPSHOT):
-                self._replication.transfers.begin_beside(sender, progress)  # the last one has arrived, and did not help
+                # no transfer yet, or the last one was too old
+                self._replication.transfers.begin_beside(sender, progress)
             return
-        if state.log.last_index <= request.after:  # nothing is newer, and perhaps nothing will be
+        if state.log.last_index <= request.after:  # a newer snapshot needs a newer entry
             self._replication.append_noop()
         state.effects.append(TakeSnapshot(request.after))
 
 
 def wanted(state: State, index: int) -> bool:
-    """Whether a snapshot of `index` is one that a given-up state can be replaced by."""
+    """Return whether a snapshot at `index` can replace the discarded state."""
     return state.refetch_after is not None and index > state.refetch_after
 
 
 def take_back(state: State, snapshot: Snapshot) -> bool:
-    """Take the state of a complete snapshot if it is wanted and the log holds what it stands for; returns whether."""
+    """Restore a refetched snapshot and reapply the committed entries after it.
+
+    Returns False, doing nothing, unless the snapshot is needed and the log contains its last entry.
+    """
     if not wanted(state, snapshot.index) or not state.log.matches(snapshot.index, snapshot.term):
         return False
     if snapshot.index > state.commit_index:

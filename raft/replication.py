@@ -1,10 +1,11 @@
-"""The leader's side of log replication and the commit rule (§5.3, §5.4.2; dissertation §10.2).
+"""The leader's side of log replication: proposals, heartbeats, the commit rule and check-quorum.
 
-Owns: what the leader appends, sends to each follower and counts as committed.  Must not know: how it
-was elected, or what followers do with a message.
+See §5.3, §5.4.2 and dissertation §10.2.
 
-Invariants: Leader Append-Only; an entry commits only when it, or a later one, is of the leader's own term and
-durable on a majority (Figure 8); every acknowledgement pushes what its window now lets pass.
+Invariants:
+- Leader Append-Only: a leader never overwrites its own entries.
+- An entry commits only when it, or a later entry, is from the leader's term and durable on a majority (Figure 8).
+- Every acknowledgement triggers sending whatever the follower's window then allows.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ from raft.snapshots import Transfers
 from raft.state import NEVER_NS, State
 
 APPLY_ENTRIES_MAX = 1024
-"""Entries in one `Apply`, so that applying a long backlog can be interleaved with other work."""
+"""Maximum entries per `Apply`, so that applying a long backlog can be interleaved with other work."""
 
 
 class Replication:
-    """What a leader does in office."""
+    """Append entries, replicate them to followers and advance the commit index."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -42,7 +43,8 @@ class Replication:
         config = state.config
         self._messages_max = config.max_inflight_messages
         self._bytes_max = config.max_inflight_bytes
-        self._entries_reserved = min(1024, config.log_entries_max // 8)  # for no-ops, without which nothing commits
+        # kept for no-ops, which a new leader needs to commit
+        self._entries_reserved = min(1024, config.log_entries_max // 8)
         self._bytes_reserved = min(1 << 20, config.log_bytes_max // 8)
         self.sequence = 0
         self._cached: tuple[tuple[int, int, int, int, int, int], Append] | None = None
@@ -52,7 +54,7 @@ class Replication:
 
     @property
     def deadline_ns(self) -> int:
-        """When the leader must be woken: to beat, to commit or announce it, or to look after its majority and disk."""
+        """The leader's next deadline: heartbeat, commit, check-quorum, snapshot chunk or disk timeout."""
         state = self._state
         return min(
             self.beat_deadline_ns,
@@ -64,7 +66,7 @@ class Replication:
         )
 
     def start(self) -> None:
-        """Open the term with a no-op: only an entry of the own term can commit the earlier ones (§5.4.2, §8)."""
+        """Start the term with a no-op, because only a current-term entry can commit earlier ones (§5.4.2, §8)."""
         state = self._state
         next_index = state.log.last_index + 1
         state.progress = following({}, self._others(), next_index, state.now_ns)
@@ -75,16 +77,16 @@ class Replication:
         self.beat()
 
     def append_noop(self) -> None:
-        """Make an entry that changes nothing, for what only a new one can do."""
+        """Append and replicate a no-op entry."""
         state = self._state
         state.append((Entry(state.term, state.log.last_index + 1, NOOP, b""),))
         self.push_all()
 
     def reconfigure(self, configuration: Configuration) -> None:
-        """Append a configuration, which counts at once (§6), and send it to everybody it names.
+        """Append and replicate a configuration, which takes effect at once (§6).
 
-        Whom it leaves out gets it too, and hears that it is committed: so a removed replica knows that it is out, and
-        does not take its leader for dead.  One that is named again before it heard that begins anew.
+        Removed replicas also receive the entry and its commit, so that they learn of their removal and do not campaign.
+        A replica that is added back before then gets a fresh `Progress`.
         """
         state = self._state
         index = state.log.last_index + 1
@@ -101,7 +103,7 @@ class Replication:
         return {peer: self._state.members[peer] for peer in self._state.peers}
 
     def _see_off(self) -> None:
-        """Leave those alone who were told that they are out, and those who would have to catch up or are silent."""
+        """Stop replicating to removed followers that have been told of their removal, are lagging or are silent."""
         state = self._state
         since_ns = state.now_ns - state.timeout_ns
         state.progress = {
@@ -114,9 +116,9 @@ class Replication:
     # -- proposals -----------------------------------------------------------------------------
 
     def propose(self, proposals: tuple[Proposal, ...], closed: str = "") -> None:
-        """Append a batch of commands and send it on; what has no room is refused, by code.
+        """Append and replicate a batch of commands, rejecting those that exceed the size limits.
 
-        `closed` is the code when the log takes no commands at all now.
+        If `rejection_code` is set, the whole batch is rejected with that code.
         """
         state = self._state
         if not state.leads or closed:
@@ -134,10 +136,10 @@ class Replication:
             self._refuse(proposals[len(accepted) :], code)
 
     def _with_room(self, proposals: tuple[Proposal, ...]) -> tuple[tuple[Proposal, ...], str]:
-        """The longest prefix of the batch within the bounds, and the code for the rest.
+        """Return the longest prefix of the batch that fits the limits, and the error code for the rest.
 
-        Uncommitted bytes are counted over all terms, so a new leader starts with what it inherited; one
-        proposal always passes when nothing is uncommitted, whatever its size.
+        Uncommitted bytes include entries inherited from earlier terms. If nothing is uncommitted, one proposal may
+        exceed the limit on uncommitted bytes.
         """
         config, log, commit_index = self._state.config, self._state.log, self._state.commit_index
         uncommitted = log.bytes_between(commit_index, log.last_index)
@@ -163,10 +165,10 @@ class Replication:
     # -- sending -------------------------------------------------------------------------------
 
     def beat(self) -> None:
-        """One heartbeat: an empty Append at the end of what was sent, and a new probe where one was lost.
+        """Send each follower its pending entries, or else an empty Append.
 
-        Its `prev_index` is the last entry sent, so a follower that missed some of the pipeline refuses
-        and shows the gap; no other retransmission timer is needed.
+        The empty Append's `prev_index` is the last entry sent. A follower that missed entries rejects it, so no
+        retransmission timer is needed.
         """
         state = self._state
         self.beat_deadline_ns = state.now_ns + self._beat_ns()
@@ -179,11 +181,11 @@ class Replication:
                 self.transfers.beat(peer, progress)
 
     def beat_by(self, deadline_ns: int) -> None:
-        """Have the next heartbeat no later than this."""
+        """Schedule the next heartbeat no later than `deadline_ns`."""
         self.beat_deadline_ns = min(self.beat_deadline_ns, deadline_ns)
 
     def _beat_ns(self) -> int:
-        """A quarter of the shortest patience: of the followers with the leader, and its own with them."""
+        """Return the heartbeat interval: a quarter of the shortest election timeout of the leader and followers."""
         state = self._state
         if state.config.heartbeat_ns:
             return state.config.heartbeat_ns
@@ -191,16 +193,13 @@ class Replication:
         return max(state.config.election_timeout_ns // 4, min([state.timeout_ns, *told]) // 4)
 
     def begin_round(self) -> int:
-        """Ask all voters whether they still follow; returns the number their answers will carry (§6.4).
-
-        The question is a heartbeat, so the next one is due a whole period later.
-        """
+        """Send a heartbeat as a new quorum round, and return its sequence number (dissertation §6.4)."""
         self.sequence += 1
         self.beat()
         return self.sequence
 
     def announce_commit(self) -> None:
-        """Tell followers of a commit that no later message happened to carry; they have nothing to say to it."""
+        """Send the commit index to followers that have not received it in another message. They do not reply."""
         self.commit_deadline_ns = NEVER_NS
         commit_index = self._state.commit_index
         for peer, progress in self._state.progress.items():
@@ -208,12 +207,12 @@ class Replication:
                 self._send_heartbeat(peer, progress, answered=False)
 
     def push_all(self) -> None:
-        """Send every follower what its window lets pass."""
+        """Send every follower as many entries as its window allows."""
         for peer, progress in self._state.progress.items():
             self._push(peer, progress)
 
     def _push(self, peer: str, progress: Progress) -> bool:
-        """Send entries while the window is open; returns whether any message left."""
+        """Send entries while the window is open, and return whether any were sent."""
         log, config = self._state.log, self._state.config
         if progress.next <= log.base_index and progress.pace is not Pace.SNAPSHOT:
             self.transfers.begin(peer, progress)
@@ -227,7 +226,7 @@ class Replication:
         return sent
 
     def _send_heartbeat(self, peer: str, progress: Progress, *, answered: bool = True) -> None:
-        """An Append without entries; never before what is compacted, of which only the base's term is known."""
+        """Send an empty Append. `prev_index` is at least the log's base, because earlier terms are unknown."""
         prev = max(progress.next - 1, self._state.log.base_index)
         self._send_append(peer, progress, prev, 0, self.sequence if answered else UNANSWERED)
 
@@ -237,21 +236,22 @@ class Replication:
 
     def _send_append(self, peer: str, progress: Progress, prev: int, last: int, sequence: int) -> None:
         state = self._state
-        progress.commit_sent = min(state.commit_index, max(prev, last))  # nobody commits beyond what a message covers
+        # a follower commits only what the message covers
+        progress.commit_sent = min(state.commit_index, max(prev, last))
         sent_ns = 0 if last > prev else state.stamp_ns
         key = (state.term, prev, last, state.commit_index, sequence, sent_ns)
         cached = self._cached
-        if cached is None or cached[0] != key:  # followers in step get one message object, encoded once
+        if cached is None or cached[0] != key:  # up-to-date followers share one message, encoded once
             entries = state.log.slice(prev + 1, last) if last > prev else ()
             prev_term = state.log.term_at(prev)
             message = Append(state.term, prev, prev_term, state.commit_index, sequence, entries, sent_ns)
             cached = self._cached = (key, message)
         state.send(peer, cached[1])
 
-    # -- answers -------------------------------------------------------------------------------
+    # -- replies --
 
     def on_reply(self, sender: str, reply: AppendReply) -> None:
-        """Take in one acknowledgement or refusal; repeated and reordered ones do no harm."""
+        """Handle an acknowledgement or rejection. Duplicate and reordered replies are harmless."""
         state = self._state
         if not state.leads or reply.term != state.term:
             return
@@ -272,7 +272,7 @@ class Replication:
         self._push(sender, progress)
 
     def _timed(self, sender: str, progress: Progress, reply: AppendReply) -> None:
-        """The answer to a heartbeat: how long it was on its way concerns only who may vote or be counted."""
+        """Record the timing fields of a heartbeat reply. Only voters' round trips affect the election timeout."""
         state = self._state
         progress.timeout_ns, progress.write_ns = reply.timeout_ns, reply.write_ns
         configuration = state.configuration
@@ -280,7 +280,7 @@ class Replication:
             state.answered(sender, reply.sent_ns)
 
     def on_snapshot_reply(self, sender: str, reply: SnapshotReply) -> None:
-        """A follower says how much of a snapshot it has."""
+        """Handle a follower's report of how much of a snapshot it has."""
         state = self._state
         if not state.leads or reply.term != state.term:
             return
@@ -291,10 +291,10 @@ class Replication:
         self.transfers.on_reply(sender, progress, reply)
 
     def _agreement_hint(self, reply: AppendReply) -> int:
-        """Where to probe next: a whole term is skipped at a time (§5.3, the optimisation).
+        """Return the next index to probe, skipping a whole term at a time (§5.3).
 
-        If we have entries of the conflicting term, the logs may agree up to our last of them; if not,
-        they can only agree before its first entry there.
+        If the leader has entries of the conflicting term, the logs may match up to the last of them. Otherwise they can
+        match only before the follower's first entry of that term.
         """
         if reply.hint_term == 0:
             return reply.hint_index
@@ -304,10 +304,10 @@ class Replication:
     # -- commit --------------------------------------------------------------------------------
 
     def advance_commit(self) -> None:
-        """§5.3, §5.4.2: commit what a majority holds durably, if it is of our own term.
+        """Commit the highest current-term entry that is durable on a majority (§5.3, §5.4.2).
 
-        Our own copy counts only when it is on our disk.  An entry of an earlier term is never committed by
-        counting (Figure 8): a later leader may still overwrite it.
+        The leader's own copy counts only once it is on disk. Entries of earlier terms are never committed by counting
+        replicas, because a later leader may still overwrite them (Figure 8).
         """
         state = self._state
         held = {progress.store: progress.match for progress in state.progress.values()}
@@ -323,10 +323,10 @@ class Replication:
         if state.progress:
             self.commit_deadline_ns = min(self.commit_deadline_ns, state.now_ns + state.config.beat_ns // 16)
 
-    # -- losing the majority -------------------------------------------------------------------
+    # -- stepping down --
 
     def _quorum_deadline_ns(self) -> int:
-        """When the leader must step down unless a majority answers before (check-quorum, §6.2)."""
+        """Return when the leader must step down unless a majority replies first (dissertation §6.2)."""
         state = self._state
         if not state.progress:
             return NEVER_NS
@@ -335,9 +335,9 @@ class Replication:
         return jointly_agreed(state.halves, heard) + state.timeout_ns
 
     def check_office(self) -> None:
-        """Step down without a majority in contact (§6.2).
+        """Step down if no majority has replied within the election timeout (dissertation §6.2).
 
-        Protects liveness: a leader that can commit nothing must not keep followers from electing another.
+        A leader that cannot commit must not keep its followers from electing another.
         """
         state = self._state
         self._office_deadline_ns = self._quorum_deadline_ns()
@@ -345,10 +345,10 @@ class Replication:
             state.become(Role.FOLLOWER, None, "no majority answered within the election timeout (check-quorum)")
 
     def check_disk(self) -> None:
-        """Step down when an own write hangs for an election timeout, before anything else that the moment brings.
+        """Step down if a local write has hung for an election timeout. Runs before the event is handled.
 
-        Such a leader must renew nobody's patience or lease any more: no heartbeat, no read's round, no late answer to
-        one counts after this.  A sole voter stays, since nobody could take its place.
+        Such a leader must stop sending heartbeats and confirming reads, so that it renews no election timer or node
+        lease. A sole voter stays leader, because no replica could replace it.
         """
         state = self._state
         if not state.alone and state.disk_stalls():
@@ -356,7 +356,7 @@ class Replication:
 
 
 def commit(state: State, index: int) -> None:
-    """Raise the commit index and hand the entries out in order; it never goes back."""
+    """Advance the commit index and emit the newly committed entries in order."""
     assert index <= state.log.last_index, "a commit index beyond the log"
     first = state.commit_index + 1
     assert first <= index, "a commit index that does not rise"

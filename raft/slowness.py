@@ -1,13 +1,3 @@
-"""A disk that is slow, and does not hang: who has one, and leading from another (DESIGN.md §3).
-
-Owns: comparing the replicas' disks, and when a leader with a slow one hands over.  Must not know: how writes are timed,
-or how leadership is handed over (transfer).
-
-Every replica knows what its own writes take; followers say it with their answers to heartbeats.  A disk is slow when it
-is far behind the best one, whatever that is: a cluster of old disks has none.  Entries are committed without the
-leader's disk, but it takes no snapshot in time, keeps no vote, and is the next to hang.
-"""
-
 from __future__ import annotations
 
 from raft.effects import SlowDisks
@@ -16,14 +6,22 @@ from raft.state import State
 from raft.transfer import Transfer
 
 SLOW_NS = 20_000_000
-"""No disk below this is slow, however fast the others are."""
+"""A disk with a write latency below this is never slow, however fast the others are."""
 SLOW_FACTOR = 5
 PERIODS = 3
-"""So many in a row a leader's disk must be slow before it hands over."""
+"""Consecutive periods for which the leader's disk must be slow before it transfers leadership."""
 
 
 class Slowness:
-    """What a leader knows of the disks.  `disks`: the slow ones, (replica, nanoseconds a write)."""
+    """Detect slow disks, and transfer leadership if the leader has one.
+
+    Followers report their write latency in heartbeat replies. A disk is slow relative to the fastest one, so a cluster
+    of equally old disks has none. Commits do not need the leader's disk, but a slow one delays snapshots and votes and
+    may hang next.
+
+    Attributes:
+        disks: (replica, write latency in ns) for each slow disk.
+    """
 
     def __init__(self, state: State, transfer: Transfer) -> None:
         self._state = state
@@ -32,7 +30,7 @@ class Slowness:
         self.disks: tuple[tuple[str, int], ...] = ()
 
     def timed(self, event: WritesTimed) -> None:
-        """A period is over: compare, and have another one lead if the own disk was slow for some."""
+        """Compare write latencies at the end of a period, and start a transfer if the local disk stays slow."""
         state = self._state
         state.write_ns = event.write_ns
         if not state.leads:
@@ -51,7 +49,7 @@ class Slowness:
             self._transfer.prefer(tuple([name for name in known if name not in names]))
 
     def _known(self) -> dict[str, int]:
-        """What a write takes on each voter that said so lately and had any."""
+        """Return the write latency of each replica that reported one recently."""
         state = self._state
         since_ns = state.now_ns - state.timeout_ns
         known = {

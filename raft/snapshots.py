@@ -1,15 +1,10 @@
-"""Snapshots on the side that has them: what is compacted, and how a leader sends one (§7; dissertation §5.1).
+"""Compact the log after a snapshot, and send snapshots to followers (§7; dissertation §5.1).
 
-Owns: where the log is cut, when a follower gets a snapshot instead of entries, one piece after another.
-Must not know: files, what a snapshot holds, or what the receiver does with a piece.
+A follower whose next entry is compacted gets the snapshot one chunk at a time, along with heartbeats. The leader sends
+a probe (an empty chunk) first and after every timeout. The reply gives the offset to resume from, which handles lost
+connections, restarted receivers and duplicate chunks alike.
 
-A follower whose next entry is compacted is in the state SNAPSHOT: it goes on getting heartbeats, which also carry
-quorum rounds, and one piece of the snapshot at a time.  A question (a piece without data) comes first and after
-every silence; the answer says where to go on, so a lost link, a restarted receiver or a piece that came twice cost
-nothing else.  Pieces shrink while they take long: heartbeats share their link.
-
-Invariants: only entries that a durable snapshot stands for leave the log; the log always begins at or before the
-newest snapshot.
+Invariant: only entries covered by a durable snapshot are compacted.
 """
 
 from __future__ import annotations
@@ -27,36 +22,36 @@ _ACTIVE = 8
 _PIN_SHARE, _OUTRUN_MAX = 4, 16
 _NS_PER_S = 1_000_000_000
 BURST_NS = 5_000_000
-"""Pieces may run ahead of the rate by so much: a timer for each would cost more than it saves."""
+"""How far sending may run ahead of the rate limit, to avoid setting a timer for every chunk."""
 _ASKED_TIMEOUTS = 4
 
 
 def describe(state: State, index: int) -> SnapshotHeader:
-    """What a snapshot of the state at `index`, which is applied and in the log, will say of itself."""
+    """Return the header for a snapshot at `index`, which must be committed and still in the log."""
     log = state.log
-    assert log.base_index <= index <= state.commit_index, "only what is committed is frozen"
+    assert log.base_index <= index <= state.commit_index, "a snapshot covers only committed entries"
     held = state.configurations.at(index)
-    assert held is not None, "a formed replica has a configuration"
-    tail = max(log.base_index, index - state.config.keep_tail_entries)
+    assert held is not None, "a bootstrapped replica has a configuration"
+    tail = max(log.base_index, index - state.config.snapshot_catchup_entries)
     return SnapshotHeader(log.base_at(index), log.base_at(tail), held[0], encode_configuration(held[1]))
 
 
 def on_taken(state: State, event: SnapshotTaken) -> None:
-    """An own snapshot is durable: forget the entries that it stands for, but for a tail (§7)."""
+    """Compact the log after a local snapshot became durable, keeping a tail for slow followers (§7)."""
     snapshot = event.snapshot
     if state.snapshot is not None and snapshot.index <= state.snapshot.index:
-        return  # an installed one overtook it
+        return  # a newer snapshot was installed meanwhile
     assert snapshot.index <= state.applied_index, "a snapshot of what was not applied"
     state.snapshot = snapshot
     compact(state, max(snapshot.header.tail.index, state.log.base_index))
 
 
 def compact(state: State, index: int) -> None:
-    """Cut the log at `index`, or earlier for followers that are at work on what would go.
+    """Compact the log up to `index`, or less if an active follower still needs those entries.
 
-    A follower that needs more than four snapshots' worth of log holds nothing back: it gets a snapshot.  If the log
-    outruns that one on its way, too, twice as much is kept for the next, up to half of the log's bounds: else a
-    snapshot that is slower than the log would never do.
+    At most four snapshot intervals of log are kept for a follower. That allowance doubles each time its snapshot
+    transfer has to restart, up to half the log's limits. Otherwise a transfer slower than the log's growth would never
+    finish.
     """
     log, config = state.log, state.config
     for progress in state.progress.values():
@@ -64,7 +59,7 @@ def compact(state: State, index: int) -> None:
         if progress.pace is Pace.SNAPSHOT and progress.snapshot is not None:
             needed = progress.snapshot.index
         if progress.pace is Pace.PROBE:
-            continue  # it is not known what it needs
+            continue  # its match index is unknown
         if needed >= index:
             progress.outrun = 0
         if not log.base_index <= needed < index:
@@ -81,9 +76,10 @@ def compact(state: State, index: int) -> None:
 
 
 class Transfers:
-    """How a leader brings snapshots to its followers; what is under way is in their `Progress`.
+    """Send snapshots to followers at a limited rate. Per-follower state is kept in `Progress`.
 
-    `deadline_ns`: when the next piece may leave; `NEVER_NS` while none waits.
+    Attributes:
+        deadline_ns: When the next queued chunk may be sent; `NEVER_NS` if none is queued.
     """
 
     def __init__(self, state: State) -> None:
@@ -92,16 +88,16 @@ class Transfers:
         self.deadline_ns = NEVER_NS
 
     def begin(self, peer: str, progress: Progress) -> None:
-        """The follower's next entry is compacted: send the newest snapshot."""
+        """Start sending the latest snapshot to a follower whose next entry is compacted."""
         state = self._state
         assert state.snapshot is not None, "a compacted log has a snapshot"
         progress.begin_snapshot(state.snapshot.id, state.timeout_ns)
         self._begin(peer, progress)
 
     def begin_beside(self, peer: str, progress: Progress) -> None:
-        """The follower has given its state up, and goes on taking entries: send the newest snapshot beside them."""
+        """Start sending the latest snapshot to a diverged follower, without pausing replication."""
         state = self._state
-        assert state.snapshot is not None, "there is one to send"
+        assert state.snapshot is not None, "there is no snapshot to send"
         progress.snapshot, progress.patience_ns = state.snapshot.id, state.timeout_ns
         self._begin(peer, progress)
 
@@ -111,9 +107,9 @@ class Transfers:
         self._ask(peer, progress)
 
     def beat(self, peer: str, progress: Progress) -> None:
-        """Ask again where the last piece went unanswered; begin anew where the log has moved on too far.
+        """Probe again after a chunk timeout, or restart if the log was compacted past the snapshot.
 
-        One that goes beside the entries ends when it is not asked for any more.
+        A refetch transfer ends when the follower stops requesting it.
         """
         state = self._state
         assert progress.snapshot is not None, "a snapshot is under way"
@@ -128,14 +124,14 @@ class Transfers:
             self._ask(peer, progress)
 
     def heard(self, peer: str, progress: Progress) -> None:
-        """A follower that was silent is back: it is asked at once, however long the patience had grown."""
+        """Reset the backoff and probe at once if the follower has returned after a silence."""
         state = self._state
         if state.now_ns - progress.heard_ns > state.timeout_ns:
             progress.patience_ns = state.timeout_ns
             self._ask(peer, progress)
 
     def lost(self, snapshot: SnapshotId) -> None:
-        """That file cannot be read any more: its transfers take the newest, if that is another one."""
+        """Restart the transfers of an unreadable snapshot with the latest one, if that is different."""
         state = self._state
         if not state.leads or state.snapshot is None or state.snapshot.id == snapshot:
             return
@@ -143,16 +139,16 @@ class Transfers:
             if progress.snapshot == snapshot and progress.pace is Pace.SNAPSHOT:
                 self.begin(peer, progress)
             elif progress.snapshot == snapshot:
-                progress.snapshot = None  # it will ask again
+                progress.snapshot = None  # the follower will retry
 
     def on_reply(self, sender: str, progress: Progress, reply: SnapshotReply) -> None:
-        """The receiver says how much it has: send what follows, unless that is on its way."""
+        """Queue the chunk at the offset that the follower requests, unless it is already in flight."""
         state = self._state
         if progress.snapshot != reply.snapshot or reply.offset > reply.snapshot.size_bytes:
             return
         if progress.chunk_offset is not None:
             if reply.offset <= progress.chunk_offset:
-                return  # the answer to an earlier piece, late or repeated; silence will ask again
+                return  # a late or duplicate reply; a timeout will probe again
             self._adapt(progress, state.now_ns - progress.chunk_sent_ns)
         progress.patience_ns = state.timeout_ns
         progress.chunk_sent_ns = state.now_ns
@@ -161,9 +157,9 @@ class Transfers:
         self.advance()
 
     def advance(self) -> None:
-        """Send the pieces whose turn has come; who asked first is first.
+        """Send queued chunks, oldest first, as far as the rate limit allows.
 
-        Pieces leave at a bounded rate, so that entries, heartbeats and the disks have the rest of the machine.
+        The limit leaves network and disk capacity for entries and heartbeats.
         """
         state, self.deadline_ns = self._state, NEVER_NS
         waiting = [(its.chunk_sent_ns, peer) for peer, its in state.progress.items() if its.chunk_waits]
@@ -174,7 +170,7 @@ class Transfers:
             progress = state.progress[peer]
             snapshot, offset, progress.chunk_waits = progress.snapshot, progress.chunk_offset, False
             if snapshot is None or offset is None:
-                continue  # it ended meanwhile
+                continue  # the transfer has ended
             size_bytes = min(progress.chunk_bytes, snapshot.size_bytes - offset)
             takes_ns = size_bytes * _NS_PER_S // state.config.snapshot_bytes_per_s
             self._free_ns = max(self._free_ns, state.now_ns) + takes_ns
@@ -188,7 +184,7 @@ class Transfers:
         state.send(peer, SnapshotChunk(state.term, progress.snapshot, 0, b""))
 
     def _adapt(self, progress: Progress, took_ns: int) -> None:
-        """Keep a piece well below a heartbeat, so that the link's heartbeats come in time."""
+        """Adjust the chunk size so that a chunk does not delay heartbeats on the same connection."""
         state = self._state
         largest = state.config.snapshot_chunk_bytes
         if took_ns > state.timeout_ns // _SLOW_SHARE:
@@ -198,5 +194,5 @@ class Transfers:
 
 
 def in_transfer(state: State, snapshot: SnapshotId) -> bool:
-    """Whether a follower is being sent this snapshot: its file must stay."""
+    """Return whether this snapshot is being sent to a follower, so that its file must be kept."""
     return any(progress.snapshot == snapshot for progress in state.progress.values())

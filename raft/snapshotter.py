@@ -1,12 +1,3 @@
-"""Snapshots of one replica: when one is taken, and carrying out what the core wants done with files.
-
-Owns: the trigger, freezing, jobs for the snapshot threads and what follows from them.  Must not know: threads, the
-event loop, the layout of files, or which rule wanted a piece.
-
-At most one own snapshot is written, one piece taken and one piece a peer read at a time; what comes beside that is
-dropped, which the core's questions repair.  So a slow or dead receiver holds one piece of memory, and no more.
-"""
-
 from __future__ import annotations
 
 import errno
@@ -27,18 +18,23 @@ from raft.store.log_store import LogStore
 from raft.store.snapshots import SnapshotDamaged
 
 RETRY_NS = 10_000_000_000
-"""After a snapshot found no room on the disk, the next is tried this much later."""
+"""Delay before retrying a snapshot that failed because the disk was full."""
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Interrupted(Exception):
-    """The replica stops: nobody needs the snapshot at hand."""
+    """The snapshot being written is abandoned because the replica is stopping."""
 
 
 class Snapshotter:
-    """Between the core's effects and the files of one replica.
+    """Decide when to take snapshots, and execute the core's snapshot effects as background jobs.
 
-    `held`: no own snapshot is begun, because the state is wrong.  `queued`: jobs that nobody has taken yet.
+    At most one local snapshot, one incoming chunk and one outgoing chunk per peer are in progress. Further chunks are
+    dropped and recovered by the leader's probes, so a slow receiver ties up only one chunk of memory.
+
+    Attributes:
+        paused: No local snapshot is started, because the state has diverged.
+        queued: Jobs not yet collected by `jobs`.
     """
 
     def __init__(
@@ -76,37 +72,37 @@ class Snapshotter:
         self._closing = False
 
     def recover(self) -> None:
-        """Restore the state machine from the snapshot that the log goes on from."""
+        """Restore the state machine from the snapshot found at startup."""
         snapshot = self._core.snapshot
         if snapshot is not None:
             self._restore(snapshot, "snapshot-install")
         for name in self._store.snapshots.damaged:
-            self._report.note(f"the snapshot file {name} is damaged; the one before it and the log stand for it")
+            self._report.note(f"the snapshot file {name} is damaged; using the previous snapshot and the log")
 
     def jobs(self) -> list[Job]:
-        """What is to be run now, each job in its lane; each must come back to `done`."""
+        """Return and clear the queued jobs. Each must be passed to `done` when it finishes."""
         jobs, self.queued = self.queued, []
         return jobs
 
     def done(self, job: Job) -> None:
-        """A job ended; raises what must end the replica."""
+        """Run a finished job's callback. Any exception is fatal to the replica."""
         job.then(job)
 
     def interrupt(self) -> None:
-        """The replica stops: have a snapshot that is being written end soon."""
+        """Abort the snapshot being written, because the replica is stopping."""
         self._closing = True
 
-    # -- own snapshots -----------------------------------------------------------------------------
+    # -- local snapshots --
 
     def consider(self) -> None:
-        """Take a snapshot if enough was applied since the last one; called between two applications."""
+        """Take a snapshot if enough entries were applied since the last one. Called between apply batches."""
         core, index = self._core, self._applier.index
         if index == self._not_due_at and self._wanted_after is None:
-            return  # asked several times a turn
+            return  # called several times per turn
         if self.held or self._frozen is not None or not self._due(index) or self._clock.now_ns() < self._not_before_ns:
             return
         if core.durable_index < index:
-            return  # a snapshot never runs ahead of the own log
+            return  # a snapshot must not be ahead of the durable log
         self._wanted_after = None
         started_ns = self._clock.now_ns()
         frozen = self._frozen = self._machine.freeze()
@@ -117,11 +113,11 @@ class Snapshotter:
 
     @property
     def idle(self) -> bool:
-        """Whether no own snapshot is being written."""
+        """Whether no local snapshot is being written."""
         return self._frozen is None
 
     def want(self, effect: TakeSnapshot) -> None:
-        """Somebody needs a snapshot: take one soon, however little was applied since the last."""
+        """Take a snapshot soon, regardless of the usual thresholds."""
         self._wanted_after = effect.after
 
     def _due(self, index: int) -> bool:
@@ -156,7 +152,7 @@ class Snapshotter:
             self._not_before_ns = self._clock.now_ns() + RETRY_NS
 
     def _tidy(self) -> None:
-        """Remove what no snapshot, transfer or log needs."""
+        """Queue a job that deletes obsolete snapshots and log segments."""
         held = self._store.snapshots.held
         needed = [snapshot.id for snapshot in held if self._core.is_sending(snapshot.id)]
         self._add(LaneName.OWN, lambda: self._store.tidy(needed), self._tidied)
@@ -169,7 +165,7 @@ class Snapshotter:
     # -- to followers ------------------------------------------------------------------------------
 
     def send_chunk(self, effect: SendChunk) -> None:
-        """Read a piece and send it; not while one for the same peer is being read."""
+        """Read and send a chunk, unless one is already being read for that peer."""
         if effect.to in self._reading:
             return
         self._reading[effect.to] = effect
@@ -183,9 +179,9 @@ class Snapshotter:
     def _read(self, effect: SendChunk, job: Job) -> None:
         del self._reading[effect.to]
         if not self._core.is_sending(effect.snapshot):
-            return  # it ended meanwhile, and its file may be gone
+            return  # the transfer has ended, and its file may be deleted
         if isinstance(job.error, SnapshotDamaged):
-            self._report.note(f"{job.error.message}; another one is taken")
+            self._report.note(f"{job.error.message}; taking a new snapshot")
             self._wanted_after = 0
             self._step(SnapshotLost(self._clock.now_ns(), effect.snapshot))
         elif job.error is not None:
@@ -197,7 +193,7 @@ class Snapshotter:
     # -- from the leader ---------------------------------------------------------------------------
 
     def take_chunk(self, effect: TakeChunk) -> None:
-        """Write a piece down, unless one is being written."""
+        """Write a received chunk, unless one is already being written."""
         if self._taking:
             return
         self._taking = True
@@ -217,14 +213,14 @@ class Snapshotter:
             self._step(ChunkTaken(self._clock.now_ns(), chunk.snapshot, offset))
 
     def restore(self, effect: Restore) -> None:
-        """The core gave its log, or its state alone, up for this snapshot."""
+        """Restore the state machine from an installed or refetched snapshot."""
         self._restore(effect.snapshot, "state-refetch" if self.held else "snapshot-install")
         self._counters.installed += 1
         if self.held:
             self._tidy()
 
     def installed(self, effect: Installed) -> None:
-        """The log on disk begins behind the snapshot: what came before may go."""
+        """Report an installed snapshot and delete the files that it replaces."""
         self._report.installed(effect)
         self._tidy()
 
@@ -240,7 +236,7 @@ class Snapshotter:
         self.queued.append(Job(lane, work, then))
 
     def _unless_full(self, error: BaseException, what: str) -> None:
-        """A full disk is told and outlived; any other failure of the disk ends the replica."""
+        """Report a full disk and continue. Raise for any other error."""
         if not isinstance(error, OSError):
             raise error
         if error.errno not in _FULL:

@@ -1,9 +1,6 @@
-"""What a replica remembers, and the effects the current step has decided on.
+"""The settings and mutable state shared by all parts of the core.
 
-Owns: the state that the rules share, the changes of role, and the order of effects within a step.
-Must not know: when a role changes (election), what is sent (replication), or who drives it.
-
-The rules are functions of `State`, one file a rule of the paper; `core.Core` calls them.
+`State` also implements role changes and log updates, and collects the effects of the current step.
 """
 
 from __future__ import annotations
@@ -43,34 +40,32 @@ from raft.protocols import Dice
 from raft.quorum import Halves
 
 NEVER_NS = 1 << 62
-"""A deadline that does not come."""
+"""A deadline that is never reached."""
 
 
 class CoreConfig(Struct, frozen=True, kw_only=True):
-    """What a replica is told once, when it starts.  Times in nanoseconds, sizes in bytes.
+    """A replica's Raft settings, fixed at startup.
 
     Attributes:
-        id: this replica.
-        store_id: random identity of its store; binds `id` to one disk (DESIGN.md §3, Identity).
-        peers: the initial voters, this replica included, sorted; the first of them founds.
-        founds: whether this store may take part in founding; one that took a damaged store's place may only join.
-        election_timeout_ns: T, when nothing asks for more; a follower waits a random time in [T, 2T] for its leader
-            (§5.2).
-        election_timeout_ns_max: how far T may grow (see `patience`); 0 means eightfold, and no more than T not at all.
-        heartbeat_ns: the leader's beat; 0 means T/4.
-        max_inflight_messages: Appends with entries that may be unanswered by one follower.
-        max_inflight_bytes: the same, in bytes of entries.
-        max_message_bytes: bytes of entries in one Append (one entry may be larger).
-        uncommitted_bytes_max: past it proposals are refused with `overloaded`.
-        log_entries_max, log_bytes_max: past them proposals are refused with `log-full`; compaction keeps the log far
-            below, unless no snapshot can be written.
-        snapshot_log_bytes, snapshot_entries: a snapshot is taken when so much was applied since the last one.
-        snapshot_chunk_bytes: largest piece of a snapshot in one message.
-        snapshot_bytes_per_s: at most so much of snapshots leaves a leader, to all followers together.
-        keep_tail_entries: entries before a snapshot that stay, for followers a little behind.
-        lease_ns: how long a leader may answer reads by an entry of its own; it brings this into the configuration.
-        lease_drift_ppm: by how much two replicas' clocks may differ in speed.
-        digest_every: at multiples of this index replicas compare their states; the same on all of them.
+        id: This replica's id.
+        store_id: The random id of its store, which ties `id` to one disk.
+        peers: The initial voters including this replica, sorted. The first one bootstraps the cluster.
+        may_bootstrap: Whether this store may take part in bootstrap. A replacement for a corrupt store may only join.
+        election_timeout_ns: The minimum election timeout T. A follower waits a random time in [T, 2T] (§5.2).
+        election_timeout_ns_max: How far T may grow. 0 means eight times the minimum; the minimum itself makes T fixed.
+        heartbeat_ns: The heartbeat interval; 0 means T/4.
+        max_inflight_messages, max_inflight_bytes: Limits on unacknowledged Appends per follower.
+        max_message_bytes: Limit on the entries in one Append. A single entry may exceed it.
+        uncommitted_bytes_max: Above this, proposals are rejected with `overloaded`.
+        log_entries_max, log_bytes_max: Above these, proposals are rejected with `log-full`. They are reached only if
+        snapshots cannot be written.
+        snapshot_log_bytes, snapshot_entries: Take a snapshot after applying this much.
+        snapshot_chunk_bytes: Maximum size of a snapshot chunk.
+        snapshot_bytes_per_s: Rate limit for sending snapshots, shared by all followers.
+        snapshot_catchup_entries: Entries kept before a snapshot, for followers that are slightly behind.
+        digest_every: Replicas compare state digests at multiples of this index. Must be equal on all replicas.
+        lease_ns: The read lease duration that this replica writes into the configuration when it leads.
+        lease_drift_ppm: Maximum difference between two replicas' clock rates.
     """
 
     id: str
@@ -90,7 +85,7 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
     snapshot_entries: int = 50_000
     snapshot_chunk_bytes: int = 256 << 10
     snapshot_bytes_per_s: int = 64 << 20
-    keep_tail_entries: int = 10_000
+    snapshot_catchup_entries: int = 10_000
     digest_every: int = 4096
     lease_ns: int = 0
     lease_drift_ppm: int = 10_000
@@ -99,30 +94,32 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
         assert self.id in self.peers, "a replica must be one of its peers"
         assert list(self.peers) == sorted(dict.fromkeys(self.peers)), "peers are sorted and named once"
         assert self.election_timeout_ns >= 8, "an election timeout below 8 ns cannot be divided"
-        assert 1 <= self.snapshot_chunk_bytes <= SNAPSHOT_CHUNK_BYTES_MAX, "a piece fits into a message"
-        assert min(self.snapshot_entries, self.digest_every) >= 1, "a snapshot stands for something"
-        assert min(self.max_inflight_messages, self.max_inflight_bytes) >= 1, "a window must let one message pass"
+        assert 1 <= self.snapshot_chunk_bytes <= SNAPSHOT_CHUNK_BYTES_MAX, "a snapshot chunk must fit into a message"
+        assert min(self.snapshot_entries, self.digest_every) >= 1, "snapshot and digest intervals must be positive"
+        assert min(self.max_inflight_messages, self.max_inflight_bytes) >= 1, (
+            "the in-flight window must allow one message"
+        )
 
     @property
     def patience_ns_max(self) -> int:
-        """The longest that T may become."""
+        """The effective upper bound of the election timeout."""
         return max(self.election_timeout_ns, self.election_timeout_ns_max or 8 * self.election_timeout_ns)
 
     @property
     def adapts(self) -> bool:
-        """Whether T follows what is measured."""
+        """Whether the election timeout adapts to measured latency."""
         return self.patience_ns_max > self.election_timeout_ns
 
     @property
     def beat_ns(self) -> int:
-        """Time between two heartbeats, nanoseconds."""
+        """The configured heartbeat interval."""
         return self.heartbeat_ns or self.election_timeout_ns // 4
 
 
 class Recovered(Struct, frozen=True):
-    """What the store held when the process started: the log from `base` on, and the snapshot that stands for the rest.
+    """The state loaded from disk at startup: hard state, the log after `base`, and the latest snapshot.
 
-    The snapshot lies between `base` and the log's end.
+    The snapshot's index lies between `base` and the end of the log.
     """
 
     hard_state: HardState
@@ -132,24 +129,23 @@ class Recovered(Struct, frozen=True):
 
 
 class State:
-    """Figure 2's state, plus what this process keeps about time, durability and its peers.
+    """The server state of Figure 2, plus timers, write tracking and values derived from the configuration.
 
     Attributes:
-        leads: whether `role` is that of a leader.
-        votes: whether this store is a voter: an empty, learning or replaced one never campaigns.
-        alone: whether it is the only voter: nobody else can lead.
-        admitted: whether this replica may take the log: it has a configuration, or one is known to name its store.
-        settled: whether a leader with this configuration wants no other one unless it is asked to.
-        disk_full: when the last write ended, the disk had room for terms and votes alone.
-        timeout_ns: T as it is now: how long a silent leader, or a silent majority, is borne.
-        entry_ns: when the log last grew, or this process began (see `leases`, as for the next two).
-        released_term: whose leader reads by lease no more.
-        commits_from_ns: when a new leader may commit.
+        is_voter: Whether this store is a voter. Empty, learner and replaced stores never campaign.
+        is_sole_voter: Whether it is the only voter.
+        admitted: Whether this replica accepts entries: it has a configuration, or one is known to list its store.
+        configuration_settled: Whether a leader has no automatic configuration change to make.
+        disk_full: Whether the last write left space only for terms and votes.
+        timeout_ns: The current election timeout T.
+        last_append_ns: When the log last grew, or the process started. Used by `LeaderLease`, like the next two.
+        released_term: The term whose leader has released its lease.
+        commits_from_ns: The earliest time at which a new leader may commit.
     """
 
     def __init__(self, config: CoreConfig, recovered: Recovered, dice: Dice, now_ns: int) -> None:
         entries, base, snapshot = recovered.entries, recovered.base, recovered.snapshot
-        assert not entries or entries[0].index == base.index + 1, "the recovered log starts behind its base"
+        assert not entries or entries[0].index == base.index + 1, "the recovered log must start right after its base"
         assert base.index <= (snapshot.index if snapshot else 0) <= base.index + len(entries), "a hole in the log"
         assert not entries or recovered.hard_state.term >= entries[-1].term, "the recovered term is behind the log"
         self.config = config
@@ -199,7 +195,7 @@ class State:
 
     @property
     def id(self) -> str:
-        """This replica."""
+        """This replica's id."""
         return self.config.id
 
     # -- configuration -------------------------------------------------------------------------
@@ -210,11 +206,11 @@ class State:
         return self.configurations.current
 
     def invite(self) -> None:
-        """A configuration that is not here yet is known to name this store."""
+        """Accept entries from now on, because a configuration not yet received lists this store."""
         self.admitted = self._invited = True
 
     def configured(self) -> None:
-        """Another configuration counts now: the log got one, lost one, or was replaced by a snapshot."""
+        """Recompute the derived attributes after the current configuration changed."""
         configuration, before = self.configurations.current, self.standing
         self.standing = standing(configuration, self.id, self.config.store_id)
         self.votes = self.standing is Standing.VOTER
@@ -237,7 +233,7 @@ class State:
             self.election_deadline_ns = self.now_ns  # there is no leader to wait for
 
     def rebase_configuration(self, snapshot: Snapshot) -> None:
-        """The log begins with a snapshot: its configuration stands for all up to there."""
+        """Replace the configuration history up to the snapshot with the snapshot's configuration."""
         header = snapshot.header
         self.configurations.rebase(header.configuration_index, decode_configuration(header.configuration))
         self.configured()
@@ -245,17 +241,17 @@ class State:
     # -- time ----------------------------------------------------------------------------------
 
     def took(self, took_ns: int, what: str, whose: str) -> None:
-        """Something that T must outlast took so long: `what`, in the words of the trace, of replica `whose`."""
+        """Feed a latency into the adaptive election timeout. `what` and `peer` describe it in the trace."""
         if self._patience.measured(took_ns, self.now_ns):
             self.timeout_ns = self._patience.timeout_ns
             self._tell_timeout(Waits.ELECTION, self._patience, took_ns, f"{what} of {whose}")
 
     def answered(self, sender: str, sent_ns: int) -> None:
-        """An answer came to a message that carried `stamp_ns`; late ones teach most.
+        """Measure the round trip of a message that was stamped with `sent_ns`.
 
-        After an outage many come at once, and only the last ones were quick: the quickest of a moment counts, when
-        the next answer shows that the moment is over.  The first moment after a silence of 2T teaches nothing: what was
-        held up until links came back says nothing of them, and links that flap must not make anybody patient.
+        Replies are grouped into short windows and only the fastest of each counts, because many delayed replies arrive
+        together after an outage. The first window after a silence of 2T is ignored, so that flapping links do not
+        inflate the timeout.
         """
         if not 0 < sent_ns <= self.now_ns:
             return
@@ -269,24 +265,23 @@ class State:
 
     @property
     def stamp_ns(self) -> int:
-        """What a message that is to be timed carries; 0 while nothing is learnt from it."""
+        """The timestamp for outgoing messages, or 0 if the election timeout is fixed."""
         return self.now_ns if self.config.adapts else 0
 
     def wrote(self, took_ns: int) -> None:
-        """An own write took so long; what counts as hanging follows, and how long a candidate waits for votes."""
+        """Feed a local write's latency into the disk timeout, which also bounds how long a candidate waits."""
         if self._disk_patience.measured(took_ns, self.now_ns):
-            self._tell_timeout(Waits.DISK, self._disk_patience, took_ns, "an own write")
+            self._tell_timeout(Waits.DISK, self._disk_patience, took_ns, "a local write")
 
     def _tell_timeout(self, waits: Waits, patience: Patience, took_ns: int, what: str) -> None:
-        why = f"{what} took {took_ns / 1e6:.1f} ms" if patience.grew else f"{SAMPLES} measurements asked for no more"
+        why = f"{what} took {took_ns / 1e6:.1f} ms" if patience.grew else f"the last {SAMPLES} measurements were lower"
         self.effects.append(TimeoutChanged(waits, patience.timeout_ns, why))
 
     def heard_leader(self, leader: str) -> None:
-        """The leader of this term was heard.
+        """Reset the election timer on contact from the leader, and measure the gap since the last contact.
 
-        Its silence until then is measured: the time between two beats, what the network added to it, and what both
-        event loops did, the one that sent late and this one that heard late.  One of 2T was an outage: an election
-        answers that sooner than patience would, so nothing is learnt from it.
+        The gap includes the heartbeat interval, network delay and lag in both event loops. A gap of 2T or more is
+        ignored as an outage, which an election resolves faster than a longer timeout would.
         """
         silence_ns = self.now_ns - self.leader_heard_ns
         if silence_ns < 2 * self.timeout_ns:
@@ -295,26 +290,26 @@ class State:
         self.arm_election()
 
     def arm_election(self) -> None:
-        """Give the leader a fresh random time in [T, 2T] (§5.2: splits of the vote stay rare)."""
+        """Reset the election timer to a random time in [T, 2T], which keeps split votes rare (§5.2)."""
         timeout = self.timeout_ns
-        if self.role is Role.CANDIDATE:  # votes wait for disks
+        if self.role is Role.CANDIDATE:  # votes must be written to disk first
             timeout = max(timeout, self._disk_patience.timeout_ns)
         self.election_deadline_ns = self.now_ns + timeout + self.dice.below(timeout + 1)
 
     def hears_leader(self) -> bool:
-        """Whether a leader was heard within the shortest election timeout (§6: stickiness)."""
+        """Return whether the leader was heard from within the election timeout (§6: leader stickiness)."""
         return self.leader is not None and self.now_ns < self.leader_heard_ns + self.timeout_ns
 
     def disk_deadline_ns(self) -> int:
-        """When the oldest own write in flight counts as hanging; `NEVER_NS` when there is none.
+        """Return when the oldest write in flight counts as hung, or `NEVER_NS` if there is none.
 
-        That is after an election timeout, or twice what writes take lately, whichever is longer.
+        The limit is the election timeout or twice the recent write latency, whichever is longer.
         """
         oldest = self.durability.oldest_write_ns
         return NEVER_NS if oldest is None else oldest + max(self.timeout_ns, self._disk_patience.timeout_ns)
 
     def disk_stalls(self) -> bool:
-        """Whether an own write hangs."""
+        """Return whether a local write has hung."""
         return self.now_ns >= self.disk_deadline_ns()
 
     # -- changes -------------------------------------------------------------------------------
@@ -322,7 +317,7 @@ class State:
     def become(
         self, role: Role, leader: str | None, why: str, *, term: int | None = None, vote: str | None = None
     ) -> None:
-        """Change role, known leader or term; a new term starts with the vote given (Figure 2: all servers)."""
+        """Change the role, known leader or term. A new term starts with `vote` as its vote (Figure 2)."""
         before = (self.role, self.term, self.leader)
         if term is not None and term != self.term:
             assert term > self.term, "terms never go back"
@@ -338,7 +333,7 @@ class State:
             self.effects.append(RoleChanged(role, self.term, leader, why))
 
     def vote(self, candidate: str) -> None:
-        """Give this term's vote; Election Safety rests on there being one, kept over crashes (§5.2)."""
+        """Cast this term's vote. Election Safety requires one vote per term, kept across crashes (§5.2)."""
         assert self.voted_for in (None, candidate), "a second vote in one term"
         if self.voted_for is None:
             self.voted_for = candidate
@@ -346,9 +341,10 @@ class State:
             self._hard_state_changed = True
 
     def append(self, entries: tuple[Entry, ...] | list[Entry], *, commands: bool = False) -> None:
-        """Add entries at the log's end; they are written at the end of this step.
+        """Append entries to the log. They are persisted at the end of this step.
 
-        A configuration among them counts at once (§6); with `commands` there certainly is none.
+        A configuration among them takes effect at once (§6). `commands` promises that there is none and skips the
+        search.
         """
         self._changed_from = min(self._changed_from, self.log.last_index + 1)
         self.entry_ns = self.now_ns
@@ -368,10 +364,10 @@ class State:
             self._reconfigured()
 
     def replace_log(self, snapshot: Snapshot) -> None:
-        """Give up the whole log and state for a snapshot (§7): what it stands for is committed."""
+        """Replace the whole log and the state with a snapshot, which covers only committed entries (§7)."""
         base = snapshot.header.base
-        assert base.index > self.commit_index, "a snapshot would take back what is committed"
-        assert not self.log.matches(base.index, base.term), "a snapshot would take back entries that may be promised"
+        assert base.index > self.commit_index, "a snapshot would roll back committed entries"
+        assert not self.log.matches(base.index, base.term), "a snapshot would drop acknowledged entries"
         self.log.reset(base)
         self.entry_ns = self.now_ns
         self.durability.overwritten(1)
@@ -385,7 +381,7 @@ class State:
         self.effects.append(Restore(snapshot))
 
     def restored(self, snapshot: Snapshot) -> None:
-        """The state machine's state is that of `snapshot` from now on, whatever it was before."""
+        """Record that the state machine is being restored from `snapshot`."""
         self.snapshot = snapshot
         self.applied_index = snapshot.index
         self.diverged, self.refetch_after = False, None
@@ -397,7 +393,7 @@ class State:
     # -- effects -------------------------------------------------------------------------------
 
     def send(self, to: str, message: Message, *, after_persist: bool = False) -> None:
-        """Send a message; whatever speaks of a term waits until that term is durable (§5.2, persistent state)."""
+        """Send a message. It is held back while a change of term or vote is not yet durable (§5.2)."""
         waits = after_persist or self._hard_state_changed or not self.durability.hard_state_durable
         self.effects.append(Send(to, message, waits))
 
@@ -417,7 +413,7 @@ class State:
             self.effects.append(self._votes_in_flight.pop(0)[1])
 
     def finish_step(self) -> list[Effect]:
-        """The step's effects, its one write first: nothing that waits for it can come before it."""
+        """Return this step's effects, with its `Persist` first so that messages can wait for it."""
         effects, self.effects = self.effects, []
         if self._hard_state_changed or self._changed_from != NEVER_NS:
             effects.insert(0, self._persist())

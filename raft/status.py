@@ -1,8 +1,3 @@
-"""What a replica tells about itself when asked.
-
-Owns: the shape of a driver's status.  Must not know: HTTP or the command line.
-"""
-
 from __future__ import annotations
 
 from enum import StrEnum
@@ -13,13 +8,14 @@ from raft.core import Core
 from raft.effects import Role
 
 LEARNER = "learner"
-"""The role, for people, of a follower without a vote."""
+"""The role shown to users for a follower that cannot vote."""
 
 
 class Standing(StrEnum):
-    """What the comparison of states says of this replica's (see `raft.digests`).
+    """The result of comparing this replica's state digest with the others'.
 
-    DIVERGED: it is wrong, and is being replaced.  SPLIT: voters differ and no majority agrees: nothing is written.
+    - DIVERGED: The local state is wrong and is being replaced.
+    - SPLIT: The voters differ with no majority, so writes are halted.
     """
 
     OK = "ok"
@@ -28,7 +24,7 @@ class Standing(StrEnum):
 
 
 class FollowerStatus(Struct, frozen=True):
-    """One follower as its leader sees it.  `pace`: probe or replicate; `heard_ns` on the leader's clock."""
+    """The leader's view of one follower. `pace` is its `ProgressState`; `heard_ns` is on the leader's clock."""
 
     id: str
     pace: str
@@ -39,10 +35,11 @@ class FollowerStatus(Struct, frozen=True):
 
 
 class DriverStatus(Struct, frozen=True):
-    """One replica.  `cluster_id` is empty and `voters` too until entry 1 exists here; `progress` only on a leader.
+    """A replica's Raft status.
 
-    `role` is ``learner`` for a follower whose store has no vote (yet); `outgoing` are the old voters while a
-    configuration is joint.  `election_timeout_ms` is how long it bears a silent leader now.
+    `cluster_id` and `voters` are empty before bootstrap, and `progress` is empty except on the leader. `role` is
+    ``learner`` for a follower that cannot vote. `outgoing` lists the old voters of a joint configuration.
+    `election_timeout_ms` is the current adaptive value.
     """
 
     id: str
@@ -64,7 +61,7 @@ class DriverStatus(Struct, frozen=True):
 
 
 def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatus:
-    """The status of a core whose state machine has applied `applied_index`."""
+    """Build the status of a core whose state machine has applied `applied_index`."""
     configuration = core.configuration
     return DriverStatus(
         id=core.id,

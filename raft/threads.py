@@ -1,8 +1,3 @@
-"""Real threads that work off a queue each.
-
-Owns: the one place where consensus starts a thread.  Must not know: what is worked off.
-"""
-
 from __future__ import annotations
 
 import threading
@@ -16,7 +11,7 @@ Item = TypeVar("Item")
 
 
 class _Stop:
-    """Queued behind the last item."""
+    """Sentinel queued after the last item."""
 
 
 class QueueThread(Generic[Item]):
@@ -37,7 +32,7 @@ class QueueThread(Generic[Item]):
         self._queue.put(item)
 
     def stop(self) -> None:
-        """End the thread after what is queued."""
+        """Stop the thread after the queued items."""
         self._queue.put(_Stop())
 
     def _run(self) -> None:
@@ -52,5 +47,5 @@ class SystemThreads:
     __slots__ = ()
 
     def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> Worker[Item]:
-        """A thread that is not started yet."""
+        """Create a worker thread without starting it."""
         return QueueThread(name, work, ended)

@@ -1,13 +1,10 @@
-"""Handing leadership over on purpose (dissertation §3.10).
+"""Leadership transfer (dissertation §3.10), on request or because the leader's disk is slow.
 
-Owns: who may take over, when it is told to, and when the leader gives up and goes on.
-Must not know: why it is wanted, or how the successor is elected (election).
+During a transfer the leader appends nothing, so that a voter can catch up. The first voter with the whole log on disk
+is sent `TimeoutNow`. It skips the pre-vote and bypasses leader stickiness, but is otherwise elected normally, so safety
+does not depend on this module.
 
-Meanwhile the leader takes no proposals and changes no configuration, so that a voter can have the whole log; the
-first one that has it on disk is told to stand at once.  It asks for votes past the stickiness of the others, without a
-trial, and is elected like anybody else: Election Safety and Leader Completeness need nothing of this file.
-
-Invariant (liveness): a leader is closed for an election timeout at most; after that it goes on as before.
+Invariant: a transfer blocks proposals for at most one election timeout.
 """
 
 from __future__ import annotations
@@ -20,10 +17,11 @@ from raft.state import NEVER_NS, State
 
 
 class Transfer:
-    """At most one hand-over of this replica; whoever asks meanwhile shares it.
+    """The leadership transfer in progress, if any. Concurrent requests share it.
 
-    `deadline_ns`: when it counts as failed; `NEVER_NS` while there is none.  `closes_log`: whether there is one, and
-    this leader must add nothing to its log.
+    Attributes:
+        deadline_ns: When the transfer fails; `NEVER_NS` if there is none.
+        in_progress: Whether there is a transfer. The leader must not append entries meanwhile.
     """
 
     def __init__(self, state: State) -> None:
@@ -35,7 +33,7 @@ class Transfer:
         self.closes_log = False
 
     def request(self, event: HandOver) -> None:
-        """Begin to hand over; refused where there is nothing to hand over, or nobody to take it."""
+        """Start or join a transfer. Rejected if this replica is not the leader or no voter is eligible."""
         state = self._state
         if not state.leads:
             self._refuse([event.id], "not-leader")
@@ -47,12 +45,12 @@ class Transfer:
             self._ids = [event.id]
 
     def prefer(self, wanted: tuple[str, ...] | None) -> None:
-        """Hand over to one of `wanted` (None: to anyone) as soon as one can take it; nobody waits for it."""
+        """Try to transfer leadership to one of `targets` (None: any voter), without a caller to notify."""
         if not self.closes_log:
             self._begin(wanted)
 
     def _begin(self, wanted: tuple[str, ...] | None) -> bool:
-        """Returns whether anybody can be expected to take over."""
+        """Start a transfer if any voter is eligible, and return whether it started."""
         state = self._state
         if not self._successors(wanted):
             return False
@@ -61,7 +59,7 @@ class Transfer:
         return True
 
     def advance(self) -> None:
-        """Take the step that is due; called after every step of the core."""
+        """Continue, complete or time out the transfer. Called after every step of the core."""
         state = self._state
         if not self.closes_log:
             return
@@ -75,19 +73,20 @@ class Transfer:
             self._tell()
 
     def _tell(self) -> None:
-        """Have the first voter stand that holds everything: of several, the one heard last."""
+        """Send `TimeoutNow` to the most recently heard voter that has the whole log, if there is one."""
         state = self._state
         last = state.log.last_index
         ready = [peer for peer in self._successors(self._wanted) if state.progress[peer].match == last]
         if ready:
             self._told = max(ready, key=lambda peer: (state.progress[peer].heard_ns, peer))
             leases = state.configuration is not None and state.configuration.lease_ns > 0
-            released = leases and state.log.term_at(state.commit_index) == state.term  # earlier ones were waited for
+            # implies that earlier leases expired
+            released = leases and state.log.term_at(state.commit_index) == state.term
             state.released_term = state.term if released else -1
             state.send(self._told, TimeoutNow(state.term, released))
 
     def _successors(self, wanted: tuple[str, ...] | None) -> list[str]:
-        """The other voters of the newest configuration that were heard within the election timeout."""
+        """Return the other voters that replied within the election timeout and are not receiving a snapshot."""
         state = self._state
         configuration = state.configuration
         assert configuration is not None, "a leader has a configuration"

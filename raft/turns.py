@@ -1,11 +1,10 @@
-"""One replica's work, a bounded turn at a time, without an event loop.
+"""A Raft node without an event loop: feed events to the core and execute its effects.
 
-Owns: the order of things around the core: what is stepped when, effects carried out in order, slices of applying,
-what a full disk refuses.  Must not know: asyncio, threads, timers; time is read from the injected clock.
+Work is done in turns of bounded length. The caller (`Driver`, a test or a simulator) must:
 
-The driver calls `turn`, `tick`, `written` or `job_done` when something happened, and `settle` after each; then it
-hands `next_batch` to the writer and `jobs` to their threads, and comes back at `deadline_ns`, at once while
-`unfinished`.  A simulator can do the same.
+1. Call `turn`, `tick`, `on_written` or `job_done` when something happens, then `apply_committed`.
+2. Pass `next_batch()` to the log writer and `jobs()` to their threads.
+3. Call `tick` at `deadline_ns`, and `turn` again at once while `has_work` is true.
 """
 
 from __future__ import annotations
@@ -74,9 +73,9 @@ from raft.store.log_store import LogStore
 from raft.writer import Written
 
 TURN_NS = 2_000_000
-"""After this long a turn leaves the rest to the next one."""
+"""Time limit of one turn. Remaining work is left for the next."""
 INBOX_MAX = 4096
-"""Messages that may wait; more are dropped, which Raft allows."""
+"""Maximum queued messages. Further messages are dropped, which Raft tolerates."""
 PROPOSALS_PER_STEP = 512
 PROPOSALS_WAITING_MAX = 65_536
 _LATE_NS = 5_000_000
@@ -84,13 +83,12 @@ _PAUSE_NS = 1_000_000
 
 
 class Turns:
-    """Core, state machine, callers and what waits for the disk, of one replica.
+    """Connect one replica's core to its state machine, store, transport and pending calls.
 
     Attributes:
-        core, counters, applier, calls, snapshots: for reading.
-        on_role: called with every `RoleChanged`, right after it was carried out.
-        on_members: called when another configuration counts.
-        next_batch: the next write, None while one is in flight or nothing waits; it must be answered by `written`.
+        on_role: Callbacks run after each `RoleChanged`.
+        on_members: Callbacks run when a new configuration takes effect.
+        next_batch: Returns the next write, or None. Its result must be passed to `on_written`.
     """
 
     def __init__(
@@ -180,46 +178,46 @@ class Turns:
         self.snapshots.recover()
         self.digester.recover()
 
-    # -- what comes in ---------------------------------------------------------------------------
+    # -- inputs --
 
     def take_message(self, sender: str, store: str, message: Message) -> None:
-        """A message from the process of `sender` that runs on `store`; dropped when too many wait."""
+        """Queue a message from `sender`, which runs on `store`. Drop it if the inbox is full."""
         if len(self._inbox) >= INBOX_MAX:
             self.counters.received_dropped += 1
         else:
             self._inbox.append((sender, store, message))
 
     def check_proposal(self, data: bytes) -> None:
-        """Raises Overloaded when too many wait, or this one is too large."""
+        """Raise Overloaded if the proposal is too large or too many are queued."""
         if len(data) > ENTRY_BYTES_MAX:
             raise Overloaded(f"a proposal of {len(data)} bytes is too large", hint=f"at most {ENTRY_BYTES_MAX} bytes")
         if len(self._proposals) >= PROPOSALS_WAITING_MAX:
-            raise Overloaded("too many proposals wait", hint="ask again after a pause")
+            raise Overloaded("too many proposals are queued", hint="retry later")
 
     def take_proposal(self, proposal: Proposal) -> None:
-        """A proposal for the next turn."""
+        """Queue a proposal for the next turn."""
         self._proposals.append(proposal)
 
     def take_read(self, call_id: int, *, anywhere: bool, wait_ns: int) -> None:
-        """A read for the next turn; see `ReadRequested`."""
+        """Queue a read for the next turn (see `ReadRequested`)."""
         self._reads.setdefault((anywhere, wait_ns), []).append(call_id)
 
     def hand_over(self, call_id: int, to: str | None) -> None:
-        """Hand leadership over; the caller is answered with who leads then."""
+        """Start a leadership transfer. The call resolves to the new leader."""
         self._step(HandOver(self._clock.now_ns(), call_id, to))
 
     def change_members(self, call_id: int, change: Change) -> None:
-        """Change who belongs to the cluster; the caller is answered with the entry that did it."""
+        """Start a membership change. The call resolves to the index of the resulting configuration."""
         self._step(ChangeMembers(self._clock.now_ns(), call_id, change))
 
     def want_snapshot(self, call_id: int, index: int) -> None:
-        """The caller is answered with a durable snapshot that has everything up to `index`, which is applied."""
+        """Request a durable snapshot that covers the applied `index`. The call resolves to that snapshot."""
         self._snapshot_calls.append((index, call_id))
         if not self._answer_snapshots():
             self.snapshots.want(TakeSnapshot(index - 1))
 
     def _answer_snapshots(self) -> bool:
-        """Answer whom the newest snapshot satisfies; returns whether nobody waits for another."""
+        """Resolve the calls that the latest snapshot satisfies, and return whether none remain."""
         newest = self._store.snapshots.held[:1]
         for index, call_id in self._snapshot_calls:
             if newest and newest[0].index >= index:
@@ -229,19 +227,19 @@ class Turns:
         return not self._snapshot_calls
 
     def peer_gone(self, peer: str) -> None:
-        """The process of a peer seems to have ended; what it said before is heard first."""
+        """Tell the core that a peer appears to have exited, after processing the queued messages."""
         self._step_messages(self._clock.now_ns())
         self._step(PeerGone(self._clock.now_ns(), peer))
 
     def unstepped(self) -> list[int]:
-        """Ids of the proposals that the core has not seen: they certainly did not happen."""
+        """Return the ids of the proposals that have not reached the core, and so cannot have been applied."""
         return [proposal.id for proposal in self._proposals]
 
     # -- turns -----------------------------------------------------------------------------------
 
     @property
     def unfinished(self) -> bool:
-        """Whether another turn has work at once."""
+        """Whether another turn should run at once."""
         return bool(self._inbox or self._proposals or self._reads or self.applier.waiting)
 
     @property
@@ -250,7 +248,7 @@ class Turns:
         return self._late_until_ns or self.core.next_deadline_ns()
 
     def turn(self) -> None:
-        """Step what waits: messages while time lasts, then one batch of proposals and all reads."""
+        """Process queued messages up to the time limit, then one batch of proposals and all reads."""
         if self._inbox:
             self._step_messages(self._clock.now_ns())
         if self._proposals:
@@ -261,7 +259,11 @@ class Turns:
                 self._step(ReadRequested(self._clock.now_ns(), tuple(reads), anywhere, wait_ns))
 
     def tick(self) -> None:
-        """The deadline may have come.  If it is long past, peers are heard first: the loop was held, or we paused."""
+        """Step a `Tick` if the core's deadline has passed.
+
+        If the timer fired very late, the process was probably paused. Wait briefly for peers' messages first, to avoid
+        a needless election.
+        """
         now_ns, due_ns = self._clock.now_ns(), self.core.next_deadline_ns()
         if now_ns - due_ns > _LATE_NS and not self._late_until_ns:
             self._late_until_ns = now_ns + _PAUSE_NS
@@ -275,7 +277,7 @@ class Turns:
             self._step(Tick(now_ns))
 
     def written(self, written: Written) -> None:
-        """A write ended; raises its error."""
+        """Handle a finished write and send the messages that waited for it. Raises the write's error, if any."""
         self.report.disk(written)
         if written.error is not None:
             raise written.error
@@ -288,15 +290,15 @@ class Turns:
             self._transport.send(effect.to, effect.message)
 
     def time_writes(self) -> None:
-        """A period is over: tell the core what writes took in it."""
+        """Report the p99 write latency since the last call to the core."""
         before, self._writes = self._writes, self.counters.writes.counts[:]
         counts = [now - then for now, then in zip(self._writes, before, strict=True)]
         self._step(WritesTimed(self._clock.now_ns(), quantile_ns(counts, 0.99)))
 
     def settle(self, started_ns: int) -> bool:
-        """Apply what was committed, at least one slice, until the turn that began at `started_ns` is over.
+        """Apply committed entries, at least one batch, until the turn that started at `started_ns` runs out.
 
-        Returns whether there is something to write now.
+        Returns whether there are pending writes.
         """
         while True:
             if self.applier.waiting:
@@ -316,17 +318,17 @@ class Turns:
         self._answer_applied()
 
     def _answer_applied(self) -> None:
-        """Answer those who wait for an index that is applied and may be read."""
+        """Resolve the calls that wait for an index that is now applied and readable."""
         self.calls.applied_upto(self.digester.usable_index)
 
     def jobs(self) -> list[Job]:
-        """Work with the state for other threads; each job must come back to `job_done`."""
+        """Return the jobs for the background threads. Each must be passed to `job_done` when it finishes."""
         if not self.snapshots.queued and not self.digester.queued:
             return []
         return self.snapshots.jobs() + self.digester.jobs()
 
     def job_done(self, job: Job) -> None:
-        """A job ended; raises what must end the replica."""
+        """Handle a finished job. Any exception is fatal to the replica."""
         self.snapshots.done(job)
         self._answer_snapshots()
 
@@ -373,7 +375,7 @@ class Turns:
         self.calls.appended(effect.id, effect.term, effect.index)
 
     def _do_handed_over(self, effect: HandedOver) -> None:
-        self.report.note(f"leadership was handed over to {effect.leader}")
+        self.report.note(f"leadership was transferred to {effect.leader}")
         self.calls.done(effect.id, effect.leader)
 
     def _do_members_changed(self, effect: MembersChanged) -> None:

@@ -1,7 +1,7 @@
-"""The two threads that wait for the disk, so that the event loop does not.
+"""Background threads for blocking work, and the queue of pending log writes.
 
-Owns: merging queued `Persist` effects into one write, the writer thread, the thread that fills
-segments ahead.  Must not know: asyncio, the core, or what is done with the answers.
+One thread writes the log, one preallocates segments, and three run snapshot and digest jobs. `SystemThreads` is the
+only place where Raft starts a thread, so the simulator can replace it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raft.store.log_store import LogStore
 
 
 class Batch(Struct, frozen=True):
-    """One write: everything up to `Persist.write` number `write`; with `base` the log begins anew behind it."""
+    """One disk write that covers every `Persist` up to number `write`. With `base`, the log restarts after it."""
 
     write: int
     hard_state: HardState | None
@@ -26,9 +26,10 @@ class Batch(Struct, frozen=True):
 
 
 class Written(Struct, frozen=True):
-    """How a batch ended, `duration_ns` after it was given to the thread.
+    """The result of writing a batch.
 
-    `last_term`, `last_index`: the log's end on disk; `error` None when durable.
+    `last_term` and `last_index` give the end of the log on disk. `duration_ns` is measured from submission. `error` is
+    None on success.
     """
 
     write: int
@@ -40,7 +41,7 @@ class Written(Struct, frozen=True):
 
 
 def merge(persists: Sequence[Persist]) -> Batch:
-    """One write with the effect of all of `persists` in order; later ones replace what they overlap."""
+    """Merge `persists` into one batch. Later entries replace the earlier ones that they overlap."""
     assert persists, "nothing to merge"
     if len(persists) == 1:
         only = persists[0]
@@ -63,7 +64,7 @@ def merge(persists: Sequence[Persist]) -> Batch:
 
 
 class Writer:
-    """One dedicated thread; `submit` one batch at a time, `done` is called in that thread."""
+    """The thread that appends to the log, one batch at a time. It calls `done` with each result."""
 
     def __init__(
         self,
@@ -84,12 +85,12 @@ class Writer:
         self._thread.start()
 
     def submit(self, batch: Batch) -> None:
-        """Write `batch`; not before `done` was called for the last one."""
+        """Write `batch`. Must not be called until `done` was called for the previous batch."""
         self._submitted_ns = self._clock.now_ns()
         self._thread.submit(batch)
 
     def stop(self) -> None:
-        """End the thread after the write in flight; `ended` is called then."""
+        """Stop the thread after the write in flight, then call `on_exit`."""
         self._thread.stop()
 
     def _work(self, batch: Batch) -> None:
@@ -107,7 +108,7 @@ class Writer:
 
 
 class Filler:
-    """One thread that makes the next segment while the live one is written."""
+    """The thread that creates the next log segment while the current one is being written."""
 
     def __init__(
         self,
@@ -126,13 +127,13 @@ class Filler:
         self._thread.start()
 
     def request(self) -> None:
-        """Make a spare segment, unless one is being made; `done` is called in the thread."""
+        """Create a spare segment unless one is being created. The thread calls `done` afterwards."""
         if not self.busy:
             self.busy = True
             self._thread.submit(None)
 
     def stop(self) -> None:
-        """End the thread after the segment at hand; `ended` is called then."""
+        """Stop the thread after the current segment, then call `on_exit`."""
         self._thread.stop()
 
     def _work(self, _: None) -> None:

@@ -1,1 +1,1 @@
-"""What should run where: model, replicated state, placement, sessions, API."""
+"""The scheduler server: data model, replicated state, placement, agent sessions and HTTP API."""

@@ -1,12 +1,8 @@
-"""The parts of one replica, put together and run.
+"""Wire up the components of one replica and run them.
 
-Owns: what is made of what, the two ports, and the order of starting and stopping.
-Must not know: how any part works, or how the process was started (`scheduler.replica`).
-
-The links port serves the other replicas and the agents; the API port serves people and
-programs.  Consensus starts last, when everything that it will call exists.  Whatever part
-fails takes the replica down with its error: a replica that limps is worse than one that is
-seen to be gone.
+A replica listens on two ports: the peer port serves other replicas and agents, and the API port serves clients. Raft
+starts last, once everything it calls exists. If any component fails, the whole replica stops with that error: a crash
+is easier to detect than a partly working replica.
 """
 
 from __future__ import annotations
@@ -40,7 +36,8 @@ from scheduler.client_keeper import ClientKeeper
 from scheduler.client_sessions import ClientSessions
 from scheduler.collector import Collector
 from scheduler.commands import VERSION, Command, RegisterNode
-from scheduler.engine.profiles import BUILT_IN, Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.engine.world import Profile
 from scheduler.evictor import Evictor
 from scheduler.fingerprint import Fingerprint
 from scheduler.homing import Homing
@@ -69,22 +66,22 @@ from scheduler.upgrading import Agreement
 STOP_S = 1.8
 HAND_OVER_S = 1.0
 LINK_PROVEN_NS = 1_500_000_000
-"""A link whose last proof is older does not count."""
+"""A peer link counts as healthy only if it was verified within this time."""
 LINKS_REQUESTS_MIN = 1024
-"""Forwarded calls in progress: never fewer than the callers of another replica may have waiting."""
+"""Lower bound of the limit on concurrent forwarded requests."""
 
 
 class Replica:
-    """The parts of one replica, wired.
+    """One scheduler server with all its components.
 
     Args:
-        config: checked configuration.
-        log: for people.
-        host: the machine it runs on; this one unless given.
-        profiles: by which it can place.
+        config: The validated configuration.
+        log: The logger.
+        host: Provides clock, RNG, disk and network. Defaults to the real machine.
+        profiles: The available scheduling profiles.
 
     Raises:
-        StoreError: the data directory cannot be used (locked, foreign, too new, damaged …).
+        StoreError: The data directory is locked, corrupt, too new or belongs to another replica.
     """
 
     def __init__(
@@ -104,12 +101,12 @@ class Replica:
         self._removed: Removed | None = None
         self._listeners: list[Listening] = []
         store = LogStore.open(
-            host.disk(mine.dir),
+            host.disk(mine.data_dir),
             node_id=mine.id,
             cluster_name=config.cluster.name,
             dice=host.dice,
             segment_bytes=config.raft.segment_bytes,
-            retire_damaged=len(mine.peers) > 1 or bool(mine.join),  # alone, there is nobody to learn from
+            retire_damaged=len(mine.peers) > 1 or bool(mine.join),  # a single replica has no peer to recover from
         )
         self.tracer = host.tracer(
             mine.id,
@@ -193,21 +190,21 @@ class Replica:
         self._members_changed()
 
     def _tell_retired(self, store: LogStore) -> None:
-        """Say loudly that a damaged store was taken out of service."""
+        """Log and trace that a corrupt log store was retired."""
         retired = store.retired
         if retired is None:
             return
-        text = f"store {retired.store} is damaged and retired: {retired.why}"
+        text = f"store {retired.store} is corrupt and was retired: {retired.why}"
         self._log.error(
             text,
             code=StoreCorrupt.code,
-            hint=f"its files are kept in {retired.folder} of the data directory; delete them when they are of no use",
+            hint=f"its files are kept in {retired.folder} of the data directory; delete them when no longer needed",
             store=store.store_id,
         )
-        self.tracer.emit("note", text=f"{text}; goes on empty, as store {store.store_id}")
+        self.tracer.emit("note", text=f"{text}; restarting empty as store {store.store_id}")
 
     def _add_leases(self) -> None:
-        """What grants leases, while this replica leads, and what asks for them on behalf of agents."""
+        """Create the lease managers, which run on the leader, and the forwarders that send renewals to them."""
         self.lease_keeper = LeaseKeeper(
             node=self.node,
             consensus=self.driver,
@@ -239,7 +236,7 @@ class Replica:
         )
 
     def _add_placing(self) -> None:
-        """What decides about work: on every replica, and on the leader alone."""
+        """Create the scheduling worker and the leader-only controllers."""
         now_s = self._now_s
         self.placing = Placing(
             node=self.node,
@@ -261,7 +258,7 @@ class Replica:
             now_s=now_s,
             wall_ms=self._wall_ms,
             log=self._log,
-            owners_max=self.config.cluster.owners_max,
+            shard_owners_max=self.config.cluster.shard_owners_max,
         )
         self.collector = Collector(consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log)
         self.roller = Roller(consensus=self.driver, state=self.state, wall_ms=self._wall_ms, log=self._log)
@@ -283,7 +280,7 @@ class Replica:
         )
 
     def _add_services(self) -> None:
-        """What agents and API callers talk to."""
+        """Create the components that serve agents and API clients."""
         config, log = self.config, self._log
         link_authority = Authority({config.security.link_token: Scope.OPERATE})
         self.sessions = Sessions(
@@ -346,20 +343,30 @@ class Replica:
         )
         self.events = Events(self.services)
         self.metrics = Metrics()
-        add_metrics(self.metrics, self)
+        add_metrics(
+            self.metrics,
+            node=self.node,
+            driver=self.driver,
+            state=self.state,
+            sessions=self.sessions,
+            proposals=self.proposals,
+            placing=self.placing,
+            reserver=self.reserver,
+            wall_ms=self._wall_ms,
+        )
         self.api = make_api(config, self.services, self.events, self.metrics, self._leader)
         self.streams = make_streams(config, self.api, self._leader)
 
     # --- running ------------------------------------------------------------------------------
 
     def stop(self, why: str) -> None:
-        """Ask for an orderly end."""
+        """Request a graceful shutdown."""
         if not self._stop.is_set():
             self._log.info("stopping", why=why)
             self._stop.set()
 
     async def run(self) -> None:
-        """Serve until `stop`; raises what ended a part that must not end."""
+        """Serve until `stop` is called. Re-raises the error of any component that fails."""
         try:
             await self._listen()
             async with asyncio.TaskGroup() as group:
@@ -371,9 +378,9 @@ class Replica:
                         ("renewals", self.renewals.run()),
                         ("client-renewals", self.client_renewals.run()),
                         ("placing", self.placing.run()),
-                        ("homing", self.homing.run()),
+                        ("redirector", self.homing.run()),
                         ("guard", self.guard.run()),
-                        ("reigns", self.reigns.run()),
+                        ("leader-loop", self.reigns.run()),
                         ("driver", self.driver.run()),
                     )
                 ]
@@ -411,7 +418,7 @@ class Replica:
         self._log.info("listening", links=links, api=api)
 
     async def _close(self) -> None:
-        """End in order: leadership first, then callers, then consensus, then the links."""
+        """Shut down in order: transfer leadership, close clients, stop Raft, close peer links."""
         await self._hand_over()
         try:
             async with asyncio.timeout(STOP_S):
@@ -421,19 +428,19 @@ class Replica:
                 await self.driver.stop()
                 await self.links.close()
         except TimeoutError:
-            self._log.warning("stopping took too long; ending anyway")
+            self._log.warning("graceful shutdown timed out; exiting anyway")
 
     async def _hand_over(self) -> None:
-        """Leave no gap: have another replica lead before this one goes, if one can within a short time."""
+        """Try briefly to transfer leadership, so that the shutdown does not cause an election."""
         if self.driver.core.role is not Role.LEADER:
             return
         try:
             async with asyncio.timeout(HAND_OVER_S):
                 leader = await self.driver.hand_over()
         except (SkerryError, TimeoutError) as error:
-            self._log.info("nobody took the leadership over", why=str(error))
+            self._log.info("leadership transfer failed", why=str(error))
         else:
-            self._log.info("handed the leadership over", leader=leader)
+            self._log.info("transferred leadership", leader=leader)
 
     # --- wiring -------------------------------------------------------------------------------
 
@@ -445,7 +452,7 @@ class Replica:
         self.driver.receive(sender, message, store)
 
     async def _serve(self, sender: str, method: str, body: bytes) -> bytes:
-        """Calls of other replicas."""
+        """Dispatch an RPC from another replica."""
         match method:
             case forwarding.PROPOSE:
                 return await self.proposals.serve(method, body)
@@ -459,7 +466,7 @@ class Replica:
                 return await self.output.serve(body)
             case members.MEMBERS:
                 return await self.members.serve(body)
-        raise BadCall(f"replica {sender} calls {method!r}, which is not known here", hint="is it another version?")
+        raise BadCall(f"replica {sender} called unknown method {method!r}", hint="check the replicas' versions")
 
     def _role_changed(self, change: RoleChanged) -> None:
         self._log.info("role", role=change.role.value, term=change.term, leader=change.leader, why=change.why)
@@ -472,9 +479,9 @@ class Replica:
         self.links.know(self._replicas())
 
     def _replicas(self) -> dict[str, str]:
-        """Every replica with its address: the committed one, else the one that was configured here.
+        """Return each replica's address: the one in the Raft configuration, else the locally configured one.
 
-        "" where neither is known: then it says so itself when it dials.
+        The address is "" if neither is known. That replica then announces it when it connects.
         """
         configured, configuration = self.config.replica.peers, self.driver.core.configuration
         if configuration is None:
@@ -490,11 +497,11 @@ class Replica:
         return [peer for peer in sorted(self._replicas()) if peer != self.node]
 
     def _link_refused(self, peer: str, code: str) -> None:
-        """Whom the cluster has removed stops: it has no vote and no voice any more (dissertation §4.2.3)."""
+        """Stop if a peer reports that this replica was removed from the cluster (Raft dissertation §4.2.3)."""
         if code == RETIRED_STORE and self._removed is None:
             self._removed = Removed(
-                f"the cluster goes on without this store of {self.node}, says {peer}",
-                hint="to take part again, start with an empty directory, and --join unless the id is still a member's",
+                f"{peer} reports that this store of {self.node} was removed from the cluster",
+                hint="to rejoin, start with an empty directory; add --join unless the ID is still a member",
             )
             self.stop(self._removed.message)
 
@@ -540,11 +547,11 @@ class Replica:
         return self._clock.now_ns() / 1e9
 
     def _linked(self) -> list[str]:
-        """The other replicas with proven links both ways."""
+        """Return the peers whose links are healthy in both directions."""
         return self.links.proven_peers(LINK_PROVEN_NS)
 
     def _following(self) -> list[str]:
-        """Of those, the ones that this leader replicates to without having to look for their place."""
+        """Return the linked peers to which this leader replicates normally, without probing."""
         linked = self._linked()
         return [peer for peer in self.driver.in_step if peer in linked]
 
@@ -553,4 +560,4 @@ class Replica:
 
 
 def void(_: object) -> None:
-    """Drop a value where only the absence of an exception matters."""
+    """Discard a value, for callbacks that must return None."""

@@ -1,10 +1,3 @@
-"""Read barriers, many callers to one quorum round.
-
-Owns: how long a caller waits, and a round may take.  Must not know: what a round is.
-
-A caller may only share a round that began after it asked (dissertation §6.4), which is how `scheduler.rounds` goes.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -14,16 +7,17 @@ from raft.errors import NoQuorum
 from scheduler.rounds import Rounds
 
 ROUND_S = 1.5
-"""How long one round may take; callers of a failed round get its error."""
+"""Timeout of one quorum round. All callers in a failed round get its error."""
 ROUND_GAP_S = 0.05
 
 
 class Barriers:
-    """Batches barriers.
+    """Share one ReadIndex quorum round among concurrent linearizable reads.
+
+    A caller only joins a round that starts after its request (Raft dissertation §6.4).
 
     Args:
-        confirm: does one quorum round within so many seconds and returns the index that is
-            confirmed and applied here; raises SkerryError.
+        confirm: Runs one round with the given timeout in seconds, and returns the confirmed, locally applied index.
     """
 
     def __init__(self, confirm: Callable[[float], Awaitable[int]]) -> None:
@@ -31,11 +25,11 @@ class Barriers:
         self._rounds = Rounds(self._round, gap_s=ROUND_GAP_S)
 
     async def wait(self, *, timeout_s: float) -> int:
-        """An index confirmed by a round that began after this call, and applied here.
+        """Return a locally applied index that was confirmed by a round started after this call.
 
         Raises:
-            NoQuorum: nobody confirmed within `timeout_s`.
-            SkerryError: as the round failed.
+            NoQuorum: No majority confirmed within `timeout_s`.
+            SkerryError: The round failed.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -47,7 +41,7 @@ class Barriers:
             ) from None
 
     async def run(self) -> None:
-        """Start rounds for whoever asks, until cancelled."""
+        """Serve waiting callers until cancelled."""
         await self._rounds.run()
 
     async def _round(self, callers: Sequence[None]) -> Sequence[int]:

@@ -1,14 +1,8 @@
-"""The last state changes, for those who follow them.
+"""A bounded in-memory buffer of recent state changes, which feeds the event stream.
 
-Owns: a bounded ring of changes by log index, as lines of JSON, and waking its followers.  Must not know: HTTP, or
-what a change means.
-
-A follower keeps its own position (the last index it has seen).  Changes of one index are kept
-or dropped together, so a position is never in the middle of one.  Who fell behind the ring, or
-comes from before this process began, is told of the gap, never served silently with a hole.
-
-They are kept as bytes: tens of thousands of dictionaries would be walked by the garbage collector again and again,
-and each follower would encode them anew.
+Each subscriber tracks the last log index it has seen. The changes of one index are kept or dropped together. A
+subscriber that falls behind the buffer is notified of the gap. Changes are stored as encoded JSON lines, so that they
+are encoded only once and Python's garbage collector does not traverse them.
 """
 
 from __future__ import annotations
@@ -28,26 +22,26 @@ _encoder = msgspec.json.Encoder()
 
 
 def lines(changes: Iterable[tuple[int, Change]]) -> bytes:
-    """Changes with the log index of each, as lines of JSON."""
+    """Encode (log index, change) pairs as JSON lines."""
     return _encoder.encode_lines([{"v": 1, "k": kind, "index": index, **fields} for index, (kind, fields) in changes])
 
 
 class Changelog:
-    """Ring of changes.
+    """A ring buffer of state changes, ordered by log index.
 
     Args:
-        changes_max: changes kept; older indexes are forgotten whole.
+        changes_max: How many changes to keep. The oldest indexes are dropped whole.
     """
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         self._ring: deque[tuple[int, int, bytes]] = deque()
-        """(log index, number of changes, their lines)"""
+        """(log index, number of changes, encoded lines)"""
         self._count = 0
         self._changes_max = changes_max
         self._forgotten = 0
         self._last = 0
         self._woken: asyncio.Event | None = None
-        """Set by the next `wake`; None while nobody waits."""
+        """Set by the next `wake`. None while no subscriber is waiting."""
 
     @property
     def last_index(self) -> int:
@@ -56,11 +50,11 @@ class Changelog:
 
     @property
     def forgotten_index(self) -> int:
-        """Changes up to here are no longer known."""
+        """Changes up to and including this index are no longer available."""
         return self._forgotten
 
     def add(self, index: int, changes: Sequence[Change]) -> None:
-        """Append what the entry at `index` changed; indexes must grow."""
+        """Append the changes made by the entry at `index`. Indexes must increase."""
         assert index > self._last, "changes arrive in log order"
         self._last = index
         if changes:
@@ -71,23 +65,23 @@ class Changelog:
             self._count -= dropped
 
     def skip(self, index: int) -> None:
-        """The state jumped to `index`: what changed up to there is not known."""
+        """Jump to `index` after a snapshot restore, dropping all buffered changes."""
         assert index >= self._last, "the state never goes back"
         self._ring.clear()
         self._count = 0
         self._last = self._forgotten = index
 
     def wake(self) -> None:
-        """Tell the followers that something was added; once a batch."""
+        """Wake the subscribers. Called once per applied batch."""
         if self._woken is not None:
             self._woken.set()
             self._woken = None
 
     def after(self, index: int, limit: int) -> tuple[int, int, bytes]:
-        """Changes with an index above `index`, whole indexes, at most about `limit` of them.
+        """Return about `limit` changes after `index`, never splitting an index.
 
         Returns:
-            (last index among them, how many they are, their lines); (`index`, 0, b"") if there are none.
+            (last index, number of changes, encoded lines), or (`index`, 0, b"") if there are none.
         """
         count, found = 0, []
         for at in range(self._position(index), len(self._ring)):
@@ -99,7 +93,7 @@ class Changelog:
         return index, count, b"".join(found)
 
     async def wait(self, index: int, timeout_s: float) -> bool:
-        """Wait for anything above `index`, or the next `wake`; False if neither came within `timeout_s`."""
+        """Wait for an index above `index` or for the next `wake`. Returns False on timeout."""
         if self._last > index:
             return True
         woken = self._woken = self._woken or asyncio.Event()
@@ -111,7 +105,7 @@ class Changelog:
         return True
 
     def _position(self, index: int) -> int:
-        """First place in the ring with a higher index; a deque indexes from its ends in O(n/64)."""
+        """Binary-search the first buffer position with a higher index."""
         low, high = 0, len(self._ring)
         while low < high:
             middle = (low + high) // 2

@@ -1,85 +1,52 @@
-"""Prolonging client sessions and ending those that have run out, on the leader.
+"""Client sessions: exactly-once requests, lock operations, and renewal and expiry of session leases.
 
-Owns: when the leases of sessions are looked at, and what is proposed.
-Must not know: the arithmetic (`scheduler.leases`), or what a session is good for.
-
-A session's lease is a node's: the client counts from the send of a renewal, the leader from its receipt, the
-confirmation comes from a quorum round begun after it, and a new leader gives everybody a whole lease from its election
-on.  Only the log ends a session, so a renewal never costs an entry.  One table holds the sessions of one duration.
+Sessions are replicated, so any replica can serve any session, and a client retries elsewhere with the same serial
+number. Their leases work like node leases: the client counts from sending a renewal and the leader from receiving it. A
+new leader grants every session a full TTL. Renewals write nothing to the log; only expiry does.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
+from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.bell import Bell
-from raft.errors import NotLeader, SkerryError
-from scheduler.commands import EndSessions, encode
-from scheduler.lease_keeper import Log
-from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered, Rules
-from scheduler.proposals import Consensus
-from scheduler.renewals import GRANTED, WITHHELD, Grant, Renewal, RenewCall, RenewReply, sharing_s
-from scheduler.state import State
+from scheduler.commands import EndSessions
+from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered
+from scheduler.renewals import (
+    GRANTED,
+    IDLE_NS,
+    WITHHELD,
+    Grant,
+    LeaseManager,
+    Renewal,
+    RenewCall,
+    RenewReply,
+    sharing_s,
+)
 from scheduler.state.clients import SessionRow
 
-PROPOSE_S = 5.0
-RETRY_S = 0.1
-IDLE_NS = 5_000 * MS_NS
 ENDED_AT_ONCE = 32
 
 Tables = dict[int, LeaseTable]
-"""By duration in milliseconds."""
+"""One lease table per TTL in milliseconds."""
 
 
-class ClientKeeper:
-    """The leases of client sessions, whenever this replica leads.
+class ClientKeeper(LeaseManager):
+    """Renew and expire client sessions while this replica is the leader."""
 
-    Args:
-        node: this replica's id.
-        consensus: its driver.
-        term: the driver's present term.
-        state: the replicated state, read-only here.
-        rules: of nodes' leases; sessions have their drift and δ.
-        now_ns: nanoseconds on CLOCK_BOOTTIME.
-        wall_ms: Unix milliseconds, for people.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: str,
-        consensus: Consensus,
-        term: Callable[[], int],
-        state: State,
-        rules: Rules,
-        log: Log,
-        now_ns: Callable[[], int],
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self._node = node
-        self._consensus = consensus
-        self._current_term = term
-        self._state = state
-        self._rules = rules
-        self._log = log
-        self._now_ns = now_ns
-        self._wall_ms = wall_ms
+    def __init__(self, **parts: Any) -> None:
+        super().__init__(**parts)
         self._tables: Tables | None = None
-        self._term = 0
-        self._seen_index = 0
-        self._woken = Bell()
 
     # -- renewals ----------------------------------------------------------------------------------
 
     async def renew(self, call: RenewCall) -> RenewReply:
-        """Note renewals, confirm them by a round begun after that, and answer.
+        """Record the renewals, then confirm them with a quorum round that starts afterwards.
 
         Raises:
-            NotLeader: this replica does not lead, or not for long enough to know.
-            NoQuorum: no majority answered.
+            NotLeader: This replica is not the leader, or has not caught up yet.
+            NoQuorum: No majority responded.
         """
         tables = self._reigning()
         noted = [self._note(tables, renewal) for renewal in call.renewals]
@@ -95,11 +62,8 @@ class ClientKeeper:
             raise self._not_leading()
         return self._tables
 
-    def _not_leading(self) -> NotLeader:
-        return NotLeader(f"{self._node} prolongs no sessions now", hint="ask the leader", leader=self._consensus.leader)
-
     def _note(self, tables: Tables, renewal: Renewal) -> LeaseTable | None:
-        """The table in which the renewal counts; None if it must not be confirmed."""
+        """Record a renewal and return its table, or None if it must not be confirmed."""
         row = self._state.books.clients.get(renewal.node)
         table = None if row is None else tables.get(row.ttl_ms)
         noted = table is not None and table.receive(renewal.node, "", renewal.number, self._now_ns())
@@ -113,22 +77,22 @@ class ClientKeeper:
             return Grant(WITHHELD, 0, 0)
         return Grant(GRANTED, row.ttl_ms, row.opened_index)
 
-    # -- one reign ---------------------------------------------------------------------------------
+    # -- leader loop -------------------------------------------------------------------------------
 
     def applied(self, index: int) -> None:
-        """The state moved on: the leases of new sessions begin."""
+        """Start the leases of newly opened sessions."""
         if self._tables is None:
             return
         now_ns = self._now_ns()
         for row in self._state.books.clients.opened_after(self._seen_index):
             table = self._table(self._tables, row, now_ns)
             if not len(table):
-                self._woken.ring()  # others are looked at in time because of those before them
+                self._woken.ring()  # in a non-empty table, an earlier lease already sets the next wake-up
             table.registered(_registered(row), now_ns)
         self._seen_index = index
 
     async def reign(self) -> None:
-        """Keep the sessions of this reign until cancelled; everything committed before it is applied."""
+        """Expire sessions until cancelled. All entries from earlier terms must be applied already."""
         self._term = self._current_term()
         tables: Tables = {}
         elected_ns = self._now_ns()
@@ -150,7 +114,7 @@ class ClientKeeper:
         return tables[row.ttl_ms]
 
     async def _look(self, tables: Tables) -> int:
-        """End what has run out; returns when to look again."""
+        """Expire the overdue sessions and return when to check again, in nanoseconds."""
         now_ns = self._now_ns()
         wakes = [now_ns + IDLE_NS]
         for table in list(tables.values()):
@@ -162,18 +126,12 @@ class ClientKeeper:
         return min(wakes)
 
     async def _end(self, table: LeaseTable, overdue: tuple[Overdue, ...]) -> None:
-        """Propose their end until it is decided; until then they are not prolonged."""
+        """Propose the expiry until it is applied. The sessions cannot be renewed in the meantime."""
         for each in overdue:
             table.propose(each, self._now_ns())
         open_still = tuple(each.node for each in overdue if each.node in self._state.books.clients)
-        command = encode(EndSessions(open_still, "expired", self._wall_ms()))
-        while open_still and self._term == self._current_term():
-            try:
-                await self._consensus.propose(command, timeout_s=PROPOSE_S)
-                break
-            except SkerryError as error:
-                self._log.warning("the end of client sessions was not committed", code=error.code, why=error.message)
-                await asyncio.sleep(RETRY_S)
+        if open_still:
+            await self._decided(EndSessions(open_still, "expired", self._wall_ms()))
         for each in overdue:
             table.gone(each.node)
 
@@ -183,5 +141,5 @@ def _registered(row: SessionRow) -> Registered:
 
 
 def _no_grace(session: str) -> int:
-    """Who holds a lock is done with it by its deadline."""
+    """Return 0: a lock holder must be finished by its deadline, so sessions have no grace period."""
     return 0

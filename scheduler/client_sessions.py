@@ -1,12 +1,3 @@
-"""Client sessions, as a replica serves them: opened, prolonged, asked in, waited in.
-
-Owns: honest errors for what a session has forgotten, and who is woken when a lock is granted.
-Must not know: HTTP, or where the leader is.
-
-Any replica serves any session: what a session is, is replicated.  So a client whose replica is gone
-asks the next one, under the same serial.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -17,24 +8,23 @@ from msgspec.structs import replace
 
 from scheduler.commands import AcquireLock, EndSessions, Once, OpenSession, ReleaseLock
 from scheduler.errors import Forgotten, RefusedByState, Undecided
-from scheduler.held_session import Door, Renews
-from scheduler.proposals import Applied
-from scheduler.renewals import GRANTED, WITHHELD, Renewal
+from scheduler.proposals import Applied, Door
+from scheduler.renewals import GRANTED, WITHHELD, Renewal, Renews
 from scheduler.state import State
 from scheduler.state.results import LockResult, Result, SessionResult
 
 FORGOTTEN = frozenset({"session-expired", "answer-forgotten"})
 WAITING_HERE_MAX = 256
-"""Callers that wait for locks at one replica; others have their place in line, and ask again."""
+"""Maximum number of blocked lock requests per replica. Further clients keep their queue position and poll."""
 
 
 class ClientSessions:
-    """The client sessions at one replica.
+    """Serve client session and lock requests on any replica.
 
     Args:
-        state: replicated state, read-only here.
-        door: proposals.
-        renewals: of client sessions.
+        state: The replicated state, read-only here.
+        proposer: Commits commands.
+        renewals: Forwards session renewals to the leader.
         wall_ms: Unix milliseconds.
     """
 
@@ -48,43 +38,43 @@ class ClientSessions:
         self._waiting = 0
 
     async def open(self, ttl_ms: int, client: str, *, timeout_s: float) -> SessionResult:
-        """Begin a session; one that nobody hears of ends by itself."""
+        """Open a session. It expires unless it is renewed within `ttl_ms`."""
         result: SessionResult = _granted(
             (await self._door.propose(OpenSession(ttl_ms, client, self._wall_ms()), timeout_s=timeout_s)).result
         )
         return result
 
     async def close(self, session: str, *, timeout_s: float) -> int:
-        """End a session, with all that it holds; returns the log index.  Closing it again changes nothing."""
+        """Close a session, release its locks and return the log index. Idempotent."""
         command = EndSessions((session,), "closed", self._wall_ms())
         return (await self._door.propose(command, timeout_s=timeout_s)).index
 
     async def renew(self, session: str) -> int:
-        """Prolong a session: it lasts so many milliseconds from when the renewal was *sent*.
+        """Renew a session and return its TTL in milliseconds, counted from when the renewal was *sent*.
 
         Raises:
-            Forgotten: the session is over.
-            SkerryError: nobody could confirm it now; ask again.
+            SessionExpired: The session has ended.
+            SkerryError: The renewal could not be confirmed. Retry.
         """
         _, grant = await self._renewals.renew(Renewal(session, "", 0))
         if grant.code == GRANTED:
             return grant.lease_ms
         if grant.code == WITHHELD:
-            raise Undecided(f"the end of the session {session} is being decided", hint="ask again")
-        raise Forgotten(grant.code, f"the session {session} is over", "open a new one; its locks are free")
+            raise Undecided(f"the expiry of session {session} is being committed", hint="retry")
+        raise Forgotten(grant.code, f"the session {session} has ended", "open a new one; its locks were released")
 
     async def ask(self, session: str, serial: int, command: Any, *, timeout_s: float) -> Applied:
-        """Have a request of a session applied once, however often it is asked.
+        """Apply a command exactly once, however often the client retries it.
 
         Args:
-            session: an open session.
-            serial: the client's number of the request; ask again with the same one while there is no answer.
-            command: whatever `Once` takes.
+            session: An open session.
+            serial: The client's request number. A retry must use the same number.
+            command: Any command that `Once` can wrap.
 
         Raises:
-            Forgotten: the session is over, or the request is too old: an earlier try may have taken effect.
-            RefusedByState: the request was refused, and always will be under this serial.
-            SkerryError: as `Proposals.propose`.
+            SessionExpired: The session has ended or the request is too old. An earlier try may have taken effect.
+            CommandRejected: The command was rejected, and always will be under this serial.
+            SkerryError: See `Proposals.propose`.
         """
         applied = await self._door.propose(Once(session, serial, command), timeout_s=timeout_s)
         _granted(applied.result)
@@ -93,9 +83,10 @@ class ClientSessions:
     # -- locks -------------------------------------------------------------------------------------
 
     async def acquire(self, session: str, serial: int, lock: str, *, wait_s: float, timeout_s: float) -> LockResult:
-        """Take a lock, or wait in line for it; outcome ``waiting`` when the time is up: ask again under that serial.
+        """Acquire a lock, waiting up to `wait_s` in its queue.
 
-        Without `wait_s` a lock that another session holds is refused (``lock-held``).
+        On timeout the outcome is ``waiting``, and a retry with the same serial keeps waiting. With a `wait_s` of 0, a
+        lock held by another session is rejected with ``lock-held``.
         """
         command = AcquireLock(lock, wait_s > 0, self._wall_ms())
         result = await self._asked_lock(session, serial, lock, command, timeout_s)
@@ -103,7 +94,7 @@ class ClientSessions:
         return replace(result, outcome="held", token=token) if token else result
 
     async def release(self, session: str, serial: int, lock: str, *, timeout_s: float) -> LockResult:
-        """Give a lock back, or leave its line."""
+        """Release a lock, or leave its queue."""
         return await self._asked_lock(session, serial, lock, ReleaseLock(lock, self._wall_ms()), timeout_s)
 
     async def _asked_lock(
@@ -120,7 +111,7 @@ class ClientSessions:
         return result
 
     async def _granted_here(self, session: str, lock: str, index: int, wait_s: float) -> int:
-        """Wait until the session, which stood in line at `index`, has the lock; its token, 0 when the time is up."""
+        """Wait until the session, queued at log `index`, holds the lock. Returns the fencing token, or 0 on timeout."""
         self._waiting += 1
         try:
             async with asyncio.timeout(wait_s if self._waiting <= WAITING_HERE_MAX else 0):
@@ -131,8 +122,8 @@ class ClientSessions:
                         return row.token
                     if self._state.index >= index and (row is None or session not in row.waiting):
                         raise RefusedByState(
-                            "lock-not-held", f"the session {session} waits for {lock} no more",
-                            "it gave the lock back, left the line, or is over",
+                            "lock-not-held", f"the session {session} is no longer waiting for {lock}",
+                            "it released the lock, left the queue or ended",
                         )  # fmt: skip
                     await moved.wait()
         except TimeoutError:
@@ -141,7 +132,7 @@ class ClientSessions:
             self._waiting -= 1
 
     def applied(self, index: int) -> None:
-        """The state moved on: wake those who wait if any lock did."""
+        """Wake the blocked lock requests if any lock changed."""
         moved_index = self._state.books.locks.moved_index
         if moved_index != self._moved_index:
             self._moved_index = moved_index
@@ -150,10 +141,10 @@ class ClientSessions:
 
 
 def reused(session: str, serial: int) -> RefusedByState:
-    """The answer under this number is to something else."""
+    """Return the error for a serial that was already used for a different request."""
     return RefusedByState(
-        "serial-reused", f"{serial} was the number of another request of the session {session}",
-        "number requests upwards, and use a number again only to repeat its request",
+        "serial-reused", f"serial {serial} was already used for another request in session {session}",
+        "use increasing serials, and reuse one only to retry its request",
     )  # fmt: skip
 
 

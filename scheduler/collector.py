@@ -1,7 +1,4 @@
-"""Having finished jobs forgotten in time, on the leader.
-
-Owns: when the state is asked for garbage.  Must not know: what garbage is (`scheduler.state.collecting`).
-"""
+"""The controller that garbage-collects finished jobs."""
 
 from __future__ import annotations
 
@@ -12,19 +9,19 @@ from scheduler.housekeeping import Housekeeper
 from scheduler.state.collecting import due
 from scheduler.state.results import CollectResult
 
-LOOK_S = 60.0
+POLL_S = 60.0
 
 
 class Collector(Housekeeper):
-    """One replica's collector.
+    """Periodically propose the removal of finished jobs.
 
     Args:
-        look_s: seconds between looks; None = `LOOK_S`.
+        poll_s: Seconds between checks. Defaults to `POLL_S`.
     """
 
     def __init__(self, *, look_s: float | None = None, **parts: Any) -> None:
         super().__init__(**parts)
-        self._look_s = LOOK_S if look_s is None else look_s
+        self._look_s = POLL_S if look_s is None else look_s
 
     async def run(self) -> None:
         """Collect while this replica leads, until cancelled."""

@@ -1,8 +1,7 @@
-"""The commands that the log carries: every change of replicated state.
+"""The commands in the Raft log, with their versioning and encoding. Every change of replicated state is one of them.
 
-Owns: their types, version and encoding.  Must not know: how they are applied (`scheduler.state`).
-Time, ids and choices come inside the command, so that apply is the same on every replica.
-`time_ms` is Unix milliseconds of the proposer, for people and back-off, never for safety.
+A command carries all times, IDs and choices, so that apply is deterministic. `time_ms` is the proposer's Unix time in
+milliseconds. It is used for display and backoff, never for safety.
 """
 
 from __future__ import annotations
@@ -37,11 +36,11 @@ from scheduler.model import (
 from scheduler.overcommit import CpuPercent, MemoryPercent
 
 VERSION = 9
-"""The newest that this program knows."""
+"""The newest command version that this build supports."""
 RULES = 7
-"""The newest that changed what a command does that older programs know, too.
+"""The newest version that changed the behaviour of an existing command.
 
-Every entry gets it once all replicas know it (`scheduler.upgrading`); of those below, apply does it the old way.
+The leader stamps it on every entry once all replicas support it. Entries with a lower version keep the old behaviour.
 """
 COMMAND_BYTES_MAX = 1 << 20
 
@@ -61,13 +60,13 @@ Labels = Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)]
 QUOTAS_MAX = 64
 QuotaName = Annotated[str, Meta(min_length=1, max_length=253)]
 Quota = Annotated[dict[QuotaName, Annotated[int, Meta(ge=0, le=1 << 60)]], Meta(max_length=QUOTAS_MAX)]
-"""Amounts by dimension (`scheduler.engine.shares`)."""
+"""Limits by resource name."""
 WEIGHT_MAX = 1_000_000
 Taints = Annotated[tuple[Taint, ...], Meta(max_length=TAINTS_MAX)]
 
 
 class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
-    """A node (re)joined with this incarnation (a random id of its sandboxer) and boot."""
+    """Register or re-register a node. `incarnation` is a random ID of its sandboxer process."""
 
     node: Identity
     incarnation: Identity
@@ -80,23 +79,23 @@ class RegisterNode(Struct, frozen=True, gc=False, array_like=True, tag=1):
     labels: Labels = {}
     taints: Taints = ()
     installation: ShortText = ""
-    """Random id of the agent's directory; "" from an agent that has none."""
+    """The random ID of the agent's data directory, or "" if it has none."""
     gpus: Gpus = NO_GPUS
     pool: PoolName = DEFAULT_POOL
 
 
 class SubmitJob(Struct, frozen=True, gc=False, array_like=True, tag=2):
-    """Create or replace a job.  Idempotent by (namespace, job, request id)."""
+    """Create or update a job. Idempotent by (namespace, job, request ID)."""
 
     job: ResolvedJob
     request_id: ShortText
     expected_version: int
-    """Compare-and-set on the job's version; -1 = any, 0 = must be new."""
+    """Compare-and-set on the job's version: -1 accepts any, and 0 requires a new job."""
     time_ms: TimeMs
 
 
 class StopJob(Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """Stop a job: every live allocation gets a stop record."""
+    """Stop a job and all its live allocations."""
 
     namespace: str
     name: str
@@ -114,7 +113,7 @@ class QuarantineJob(Struct, frozen=True, gc=False, array_like=True, tag=70):
 
 
 class Placement(Struct, frozen=True, gc=False, array_like=True):
-    """One decision: `allocation` attempt `attempt` of job version `job_version` goes to `node`."""
+    """The decision to run one attempt of an allocation on `node`."""
 
     allocation: str
     attempt: int
@@ -122,25 +121,24 @@ class Placement(Struct, frozen=True, gc=False, array_like=True):
     node: str
     node_generation: int
     victims: tuple[tuple[str, Epoch], ...] | None = None
-    """(allocation, epoch) of less important work that has to go first: it is stopped, and the node nominated.
-    None: there is room."""
+    """The (allocation, epoch) pairs to preempt first, in which case the node is only nominated. None if it fits now."""
     spares: tuple[tuple[str, int], ...] = ()
-    """(node, generation) of others that would do, best first, where `node` turns out not to."""
+    """Fallback (node, generation) pairs, best first, in case `node` no longer fits."""
 
 
 class Plan(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """Placements decided together; each is re-checked at apply, refused one by one."""
+    """A batch of placements. Apply checks each one again and rejects them individually."""
 
     placements: tuple[Placement, ...]
     decided_by: str
     why: str
     time_ms: TimeMs
     ring_epoch: Epoch = 0
-    """Epoch of the owners that the decider knew (`SetOwners`)."""
+    """The shard ownership epoch that the planner saw. See `SetOwners`."""
 
 
 class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
-    """What a node saw of one attempt; lower (epoch, incarnation's, sequence) are ignored."""
+    """A node's report on one attempt. Reports with an older epoch, incarnation or sequence number are ignored."""
 
     allocation: Identity
     epoch: Epoch
@@ -153,7 +151,7 @@ class AllocationStatus(Struct, frozen=True, gc=False, array_like=True):
 
 
 class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):
-    """A node's reports, in its order.  `incarnation` is the sandboxer's."""
+    """A node's status reports, in order. `incarnation` identifies its sandboxer."""
 
     node: str
     incarnation: str
@@ -162,7 +160,7 @@ class ReportStatus(Struct, frozen=True, gc=False, array_like=True, tag=5):
 
 
 class StopUnknown(Struct, frozen=True, gc=False, array_like=True, tag=6):
-    """A node reported workloads that the state does not know: commit stop records for them."""
+    """Create stop records for workloads that a node reported but the state does not know."""
 
     node: str
     allocations: tuple[tuple[Identity, Epoch], ...]
@@ -171,18 +169,18 @@ class StopUnknown(Struct, frozen=True, gc=False, array_like=True, tag=6):
 
 
 class Loss(Struct, frozen=True, gc=False, array_like=True):
-    """A node whose leases have run out, by the arithmetic of the leader that proposes this."""
+    """A node whose lease has expired, according to the proposing leader."""
 
     node: str
     incarnation: str
     registered_index: int
-    """Of the registration that this is about: a node that registered anew meanwhile is not lost."""
+    """The registration whose lease expired. A node that has registered again since is not lost."""
     silent_ms: int
-    """For people."""
+    """For display only."""
 
 
 class NodesLost(Struct, frozen=True, gc=False, array_like=True, tag=40):
-    """Nodes are lost: what is on them is unknown from now on."""
+    """Mark nodes as lost. The state of their attempts becomes unknown."""
 
     losses: tuple[Loss, ...]
     declared_by: str
@@ -190,7 +188,7 @@ class NodesLost(Struct, frozen=True, gc=False, array_like=True, tag=40):
 
 
 class NodeSettled(Struct, frozen=True, gc=False, array_like=True, tag=41):
-    """The lease of a node's former incarnation has run out: it may get work."""
+    """Make a node schedulable now that the lease of its previous incarnation has expired."""
 
     node: str
     registered_index: int
@@ -198,7 +196,7 @@ class NodeSettled(Struct, frozen=True, gc=False, array_like=True, tag=41):
 
 
 class SetNodeState(Struct, frozen=True, gc=False, array_like=True, tag=7):
-    """Cordon or uncordon a node."""
+    """Cordon, uncordon or drain a node."""
 
     node: str
     state: str
@@ -206,7 +204,7 @@ class SetNodeState(Struct, frozen=True, gc=False, array_like=True, tag=7):
 
 
 class SetOwners(Struct, frozen=True, gc=False, array_like=True, tag=20):
-    """From `epoch` (the present one + 1) on, these replicas own the arcs of the ring."""
+    """Assign the shards to these replicas. `epoch` must be the current epoch plus one."""
 
     epoch: Epoch
     owners: tuple[Identity, ...]
@@ -216,10 +214,10 @@ class SetOwners(Struct, frozen=True, gc=False, array_like=True, tag=20):
 
 
 class Collect(Struct, frozen=True, gc=False, array_like=True, tag=25):
-    """Forget jobs that finished long ago, longest finished first: which ones, the state decides.
+    """Garbage-collect finished jobs, oldest first. The state machine selects them.
 
-    A job is forgotten when it finished before `finished_before_ms`, or while more than `keep_max`
-    finished allocations would be left; at most about `allocations_max` of them at once.
+    A job is removed if it finished before `finished_before_ms`, or while more than `keep_max` finished allocations
+    remain. One command removes about `allocations_max` allocations at most.
     """
 
     finished_before_ms: TimeMs
@@ -229,7 +227,7 @@ class Collect(Struct, frozen=True, gc=False, array_like=True, tag=25):
 
 
 class SetNodeLabels(Struct, frozen=True, gc=False, array_like=True, tag=26):
-    """An operator gives a node labels, or takes back such ones; the agent's own are not touched."""
+    """Add or remove operator-set node labels. The labels that the agent declares are not affected."""
 
     node: str
     put: Labels
@@ -238,46 +236,46 @@ class SetNodeLabels(Struct, frozen=True, gc=False, array_like=True, tag=26):
 
 
 class SetNodeTaints(Struct, frozen=True, gc=False, array_like=True, tag=27):
-    """An operator taints a node, or takes back such taints; the agent's own are not touched.
+    """Add or remove operator-set node taints. The taints that the agent declares are not affected.
 
-    What runs there and does not tolerate a NoExecute taint is stopped.
+    Allocations that do not tolerate a NoExecute taint are stopped.
     """
 
     node: str
     put: Taints
     remove: Annotated[tuple[tuple[str, str], ...], Meta(max_length=TAINTS_MAX)]
-    """(key, effect); effect "" takes back every effect of the key."""
+    """(key, effect) pairs. An empty effect removes every taint with that key."""
     time_ms: TimeMs
 
 
 class Evict(Struct, frozen=True, gc=False, array_like=True, tag=28):
-    """Stop what has tolerated these nodes' taints for as long as it does (`scheduler.state.evicting`)."""
+    """Stop the allocations on these nodes whose ``tolerationSeconds`` has run out."""
 
     nodes: tuple[Identity, ...]
     time_ms: TimeMs
 
 
 class RemoveNode(Struct, frozen=True, gc=False, array_like=True, tag=29):
-    """An operator's word that a lost node never comes back: what was there is over, and the node is forgotten."""
+    """Remove a lost node for good, at an operator's request, and end its attempts."""
 
     node: str
     time_ms: TimeMs
 
 
 class OpenSession(Struct, frozen=True, gc=False, array_like=True, tag=50):
-    """A client begins a session: within it each request takes effect once, and locks may be held.
+    """Open a client session, which provides exactly-once requests and can hold locks.
 
-    It lasts until it is closed, or until it was not renewed for `ttl_ms`.  The state names it.
+    The session lasts until it is closed or is not renewed for `ttl_ms`. The state machine assigns its ID.
     """
 
     ttl_ms: TtlMs
     client: Annotated[str, Meta(max_length=128)]
-    """Who it is, for people."""
+    """A description of the client, for display."""
     time_ms: TimeMs
 
 
 class EndSessions(Struct, frozen=True, gc=False, array_like=True, tag=51):
-    """These sessions are over, closed by their clients or run out by the leader's arithmetic: their locks are free."""
+    """End closed or expired client sessions and release their locks."""
 
     sessions: tuple[Identity, ...]
     why: str
@@ -286,7 +284,7 @@ class EndSessions(Struct, frozen=True, gc=False, array_like=True, tag=51):
 
 
 class AcquireLock(Struct, frozen=True, gc=False, array_like=True, tag=52):
-    """The session takes the lock if it is free; else it waits in line, if it wants to."""
+    """Acquire a lock for the session. If it is held and `waits` is set, join its queue."""
 
     lock: LockName
     waits: bool
@@ -294,97 +292,97 @@ class AcquireLock(Struct, frozen=True, gc=False, array_like=True, tag=52):
 
 
 class ReleaseLock(Struct, frozen=True, gc=False, array_like=True, tag=53):
-    """The session gives the lock back, or leaves the line."""
+    """Release the session's lock, or leave its queue."""
 
     lock: LockName
     time_ms: TimeMs
 
 
 NodeChange = SetNodeState | SetNodeLabels | SetNodeTaints | RemoveNode
-"""What operators do to a node."""
+"""The operator commands that change a node."""
 
 
 class Once(Struct, frozen=True, gc=False, array_like=True, tag=54):
-    """A request of a session: applied once, however often it is committed; a repeated one gets the first answer."""
+    """A command within a client session, applied exactly once. Duplicates get the first result."""
 
     session: Identity
     serial: Serial
-    """The client's number of the request, higher than those before."""
+    """The client's request number, which increases within the session."""
     command: SubmitJob | StopJob | NodeChange | AcquireLock | ReleaseLock
 
 
 class SetNamespace(Struct, frozen=True, gc=False, array_like=True, tag=60):
-    """An operator changes what a namespace may have together, or its weight; no quota and weight 1 is no entry."""
+    """Change a namespace's quota or fair-share weight. A namespace with no quota and weight 1 is not stored."""
 
     namespace: Name
     put: Quota
     remove: Annotated[tuple[QuotaName, ...], Meta(max_length=QUOTAS_MAX)]
     weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX)]
-    """Of its fair share; 0 = as it is."""
+    """The fair-share weight, or 0 to keep the current one."""
     time_ms: TimeMs
     afresh: bool = False
-    """Begin from no quota and weight 1, whatever there was."""
+    """Reset to no quota and weight 1 first."""
 
 
 class SetPool(Struct, frozen=True, gc=False, array_like=True, tag=64):
-    """An operator makes a pool, or changes how far its nodes are overcommitted (`scheduler.overcommit`)."""
+    """Create a node pool, or change its overcommit factors."""
 
     pool: PoolName
     cpu_percent: CpuPercent | None
-    """None = as it is."""
+    """None keeps the current value."""
     memory_percent: MemoryPercent | None
     time_ms: TimeMs
 
 
 class RemovePool(Struct, frozen=True, gc=False, array_like=True, tag=65):
-    """Forget what was set for a pool: its nodes offer what they have."""
+    """Remove a pool's settings, so that its nodes are no longer overcommitted."""
 
     pool: PoolName
     time_ms: TimeMs
 
 
 class Reserve(Struct, frozen=True, gc=False, array_like=True, tag=61):
-    """Update reservations, failure records and incomplete gangs as of this time (`scheduler.state.reserving`)."""
+    """Update reservations, failure records and incomplete gangs as of this time."""
 
     time_ms: TimeMs
 
 
 class Move(Struct, frozen=True, gc=False, array_like=True, tag=66):
-    """Stop a running allocation for a GPU request, and keep room for both (`scheduler.state.moving`)."""
+    """Migrate a running allocation so that a GPU request fits, reserving capacity for both."""
 
     helped: Placement
-    """Of what waits; its one victim is what moves."""
+    """The placement of the pending allocation. Its only victim is the allocation to migrate."""
     moved: Placement
-    """Of the victim's next attempt."""
+    """The placement of the migrated allocation's next attempt."""
     time_ms: TimeMs
 
 
 class SetProfile(Struct, frozen=True, gc=False, array_like=True, tag=62):
-    """An operator chooses by which profile nodes are chosen, for the cluster or a namespace."""
+    """Select the scheduling profile of the cluster or of a namespace."""
 
     namespace: Annotated[str, Meta(max_length=63)]
-    """"": the cluster."""
+    """Empty for the whole cluster."""
     profile: Annotated[str, Meta(max_length=63)]
-    """"": none of its own."""
+    """Empty to remove the setting."""
     time_ms: TimeMs
 
 
 class Rollout(Struct, frozen=True, gc=False, array_like=True):
-    """A job whose rollout may take a step: at this version, else it is left alone."""
+    """A job whose rollout may advance. Ignored unless the job is still at `version`."""
 
     job: str
     version: int
 
 
 class RollOut(Struct, frozen=True, gc=False, array_like=True, tag=44):
-    """Replace what may be replaced by now; which allocations that are, the state decides (`scheduler.rollout`)."""
+    """Advance the rollouts of these jobs. The state machine selects the allocations to replace."""
 
     jobs: tuple[Rollout, ...]
     time_ms: TimeMs
 
 
 class PromoteJob(Struct, frozen=True, gc=False, array_like=True, tag=45):
-    """The canaries of this version are good: the rollout goes on."""
+    """Promote the canaries of this job version, so that its rollout continues."""
 
     namespace: str
     name: str
@@ -393,7 +391,7 @@ class PromoteJob(Struct, frozen=True, gc=False, array_like=True, tag=45):
 
 
 class Run(Struct, frozen=True, gc=False, array_like=True):
-    """A job at this version whose next run is due since `due_ms`."""
+    """A run of a periodic job, scheduled for `due_ms`. Ignored unless the job is still at `version`."""
 
     job: str
     version: int
@@ -403,7 +401,7 @@ class Run(Struct, frozen=True, gc=False, array_like=True):
 
 
 class StartRuns(Struct, frozen=True, gc=False, array_like=True, tag=46):
-    """The time of these jobs' next runs has come."""
+    """Start the due runs of periodic jobs."""
 
     runs: tuple[Run, ...]
     time_ms: TimeMs
@@ -442,7 +440,7 @@ Command = (
 
 
 class Envelope(Struct, frozen=True, gc=False, array_like=True):
-    """Version and command, as the entry's data."""
+    """The data of a log entry: a command and its version."""
 
     version: int
     command: Command
@@ -454,13 +452,13 @@ _version_decoder = msgspec.msgpack.Decoder(tuple[int, msgspec.Raw])
 
 
 def encode(command: Command, rules: int = 1) -> bytes:
-    """The data of a COMMAND entry, of the lowest version that can say it, at least `rules`.
+    """Encode a command with the lowest version that can express it, but at least `rules`.
 
-    So a program of the version before reads on until a command really means something new to it.  For the log its
-    leader raises the rules; who applies a command to a state of its own gives `RULES`.
+    Older replicas can therefore apply every command that uses no new feature. The leader raises `rules` before it
+    appends the entry. Callers that apply a command to a private state pass `RULES`.
 
     Raises:
-        BadCommand: a number or string cannot be represented.
+        BadCommand: A number or string cannot be encoded.
     """
     try:
         return _encoder.encode(Envelope(max(version_of(command), rules), command))
@@ -469,15 +467,18 @@ def encode(command: Command, rules: int = 1) -> bytes:
 
 
 def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
-    """The version since which a command is understood.
+    """Return the lowest version that supports a command.
 
-    2: jobs with rules or comparing tolerations; 3: sessions, rollouts, and nodes that are drained;
-    4: GPUs; 5: preemption and gangs; 6: namespaces, reservations, jobs that run by the clock, spares, storage,
-    named resources, ports of UDP, time-outs, pools, profiles and disruption
-    budgets, and nodes whose machine is off; 7: tolerations that end; 8: nodes that are removed; 9: moves.
-
-    By the rules of 7, victims count no more for rules between workloads, and who leaves for a new taint goes by the
-    revision that it is of.
+    - 2: affinity and spread rules, Gt and Lt tolerations.
+    - 3: client sessions, rollouts, drains.
+    - 4: GPUs.
+    - 5: preemption, gangs.
+    - 6: namespaces, reservations, periodic jobs, spares, storage, extended resources, UDP ports, active deadlines,
+      pools, profiles, disruption budgets, the out-of-service taint.
+    - 7: ``tolerationSeconds``. From these rules on, preemption victims no longer count for pod affinity, and taint
+      evictions use the tolerations of the allocation's own revision.
+    - 8: node removal.
+    - 9: migrations.
     """
     match command:
         case Once(command=inner):
@@ -498,7 +499,7 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
             job.storage_bytes
             or job.extended
             or job.workload.protocols
-            or job.workload.run_s_max
+            or job.workload.active_deadline_s
             or job.pool != DEFAULT_POOL
             or job.profile
             or job.available_min
@@ -510,7 +511,7 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
             return 5
         case SetNamespace() | StartRuns() | Reserve() | SetPool() | RemovePool() | SetProfile():
             return 6
-        case SubmitJob(job=job) if job.timetable != ONCE:
+        case SubmitJob(job=job) if job.cron != ONCE:
             return 6
         case SubmitJob(job=job) if job.gang or job.preemption == "Never":
             return 5
@@ -531,16 +532,16 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
 
 
 def decode(data: bytes) -> Command:
-    """Inverse of `encode`; raises as `opened` does."""
+    """Inverse of `encode`. Raises like `decode_envelope`."""
     return opened(data).command
 
 
 def opened(data: bytes) -> Envelope:
-    """An encoded command, with the version by whose rules it is to be applied.
+    """Decode a command together with the version whose rules apply to it.
 
     Raises:
-        CommandTooNew: a newer program wrote it; what can be read of it may leave out what matters.
-        msgspec.DecodeError, msgspec.ValidationError: this is no command.
+        CommandTooNew: A newer version wrote it, so decoding could drop fields that matter.
+        msgspec.DecodeError, msgspec.ValidationError: The data is not a command.
     """
     try:
         envelope = _decoder.decode(data)
@@ -552,7 +553,7 @@ def opened(data: bytes) -> Envelope:
 
 
 def _version_in(data: bytes) -> int:
-    """The version of a command that cannot be read; 0: this is none."""
+    """Return the version of an undecodable command, or 0 if the data is not a command."""
     try:
         return _version_decoder.decode(data)[0]
     except UNREADABLE:
@@ -562,6 +563,6 @@ def _version_in(data: bytes) -> int:
 def _check(version: int) -> None:
     if version > VERSION:
         raise CommandTooNew(
-            f"the log holds a command of version {version}, this program knows {VERSION}",
-            hint="start the newer program on this data directory",
+            f"the log holds a command of version {version}, but this replica supports up to {VERSION}",
+            hint="start a newer version of Skerry on this data directory",
         )

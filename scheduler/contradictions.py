@@ -1,8 +1,3 @@
-"""Requirements that no label can meet together.
-
-Owns: when a list of requirements rules out everything.  Must not know: whose labels are meant, or job files.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
@@ -12,7 +7,7 @@ from scheduler.units import whole_number
 
 
 def never_met(rows: Iterable[Requirement]) -> str:
-    """The first label key of which these ask what cannot be; "" where some labels meet all of them."""
+    """Return the first label key whose requirements contradict each other, or "" if all can be met."""
     by_key: dict[str, list[Requirement]] = {}
     for row in rows:
         by_key.setdefault(row.key, []).append(row)
@@ -20,12 +15,12 @@ def never_met(rows: Iterable[Requirement]) -> str:
 
 
 def _absent(asked: Sequence[Requirement]) -> bool:
-    """Whether a missing label would do."""
+    """Return whether a missing label meets all requirements."""
     return all(row.operator in ("NotIn", "DoesNotExist") for row in asked)
 
 
 def _present(asked: Sequence[Requirement]) -> bool:
-    """Whether some value would do."""
+    """Return whether some label value meets all requirements."""
     if any(row.operator == "DoesNotExist" for row in asked):
         return False
     listed = next((row.values for row in asked if row.operator == "In"), None)

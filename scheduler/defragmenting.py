@@ -1,11 +1,8 @@
-"""Finding a move: which running allocation could go where, so that a GPU request fits that fits nowhere.
+"""GPU defragmentation: find a running allocation to migrate so that a pending GPU request fits.
 
-Owns: the search, its order and its bounds.  Must not know: who may move (`scheduler.state.moving` is asked), or how a
-command is proposed.
-
-The nodes that lack least come first, and on each the least important and smallest allocation.  It goes where the
-profile would place it.  The search pauses after every step, and the state may change meanwhile: what was worked out
-before is only a guess, and a move is checked as a whole, as apply will, before it is given out.
+Nodes with the smallest GPU shortfall are tried first, and on each node the lowest-priority, smallest allocation. The
+scheduling profile picks its target. The search yields after every step and the state may change in between, so each
+move is validated as a whole, as apply will do, before it is returned.
 """
 
 from __future__ import annotations
@@ -20,20 +17,20 @@ import numpy as np
 from scheduler.commands import Move, Placement
 from scheduler.engine import filters, gpus, profiles
 from scheduler.engine.decision import preferences
-from scheduler.engine.flights import request_for
 from scheduler.evaluations import next_attempt
 from scheduler.state import State, moving
 from scheduler.state.jobs import JobRecord
 from scheduler.state.reserving import JOBS_MAX, KINDS_MAX, NODES_MAX, TURN_MS, starving
+from scheduler.state.views import request_for
 
 T = TypeVar("T")
 
 
 def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Move | None]:
-    """Moves that could be made at `now_ms` (Unix milliseconds), and None wherever others should have a turn.
+    """Yield the moves that are possible at `now_ms` (Unix milliseconds), and None wherever the caller should pause.
 
-    It looks at `KINDS_MAX` kinds of request and `NODES_MAX` nodes for each; later searches go on to the others.
-    Nothing moves from or to the nodes that are `absent`.
+    One search covers a bounded number of request classes and nodes. Later searches rotate through the rest. Nothing
+    moves from or to the `absent` nodes.
     """
     books = state.books
     if not books.jobs.waiting or books.nodes.gpus.free(len(books.nodes)) is None or moving.limit_fault(books, now_ms):
@@ -41,7 +38,7 @@ def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Mo
     kinds: dict[Hashable, tuple[JobRecord, int]] = {}
     for job, ordinals in starving(books, now_ms, partial(moving.may_ask, books)):
         kinds.setdefault(_kind(state, job), (job, ordinals[0]))
-    if len(books.jobs.waiting) > JOBS_MAX:  # that was a step of its own, even if nobody asks for GPUs
+    if len(books.jobs.waiting) > JOBS_MAX:  # scanning the queue counts as a step, even without GPU requests
         yield None
     some, turn = _page(list(kinds.values()), KINDS_MAX, now_ms // TURN_MS)
     look = _Look(state, now_ms, absent)
@@ -54,18 +51,20 @@ def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Mo
 
 
 def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
-    """The `size` items whose turn it is, and how often all have had theirs."""
+    """Return the page of `size` items for this turn, and the number of completed rotations."""
     rounds, page = divmod(turn, max(1, -(-len(items) // size)))
     return items[page * size : (page + 1) * size], rounds
 
 
 def _kind(state: State, job: JobRecord) -> Hashable:
-    """Jobs of one kind fit on the same nodes; the rules of others may tell any two apart."""
+    """Return a key shared by jobs that fit on the same nodes. If any job has affinity rules, each job is its own
+    class.
+    """
     return job.id if state.books.jobs.ruled else (job.wants, job.spec.priority, job.spec.rules.node_preferences)
 
 
 class _Look:
-    """One search, which remembers where each kind of work could go."""
+    """One search, with a cache of target nodes per job class."""
 
     def __init__(self, state: State, now_ms: int, absent: Sequence[str]) -> None:
         self._state = state
@@ -74,7 +73,7 @@ class _Look:
         self._targets: dict[Hashable, list[int]] = {}
 
     def sources(self, job: JobRecord) -> list[int]:
-        """Nodes that the job would fit on if they were empty, by the GPU they lack; none if it fits somewhere."""
+        """Return the nodes where the job would fit if they were empty, by GPU shortfall. Empty if it already fits."""
         world, asked = self._state.world(self._absent), job.spec.gpu_thousandths
         request = request_for(job, world.resources)
         if world.gpus is None or (filters.verdicts(world, request, world.used) == filters.FITS).any():
@@ -88,7 +87,7 @@ class _Look:
         return found
 
     def moves_off(self, slot: int, job: JobRecord, ordinal: int) -> Iterator[Move | None]:
-        """For each allocation on a node that may move: its move, if that makes room for the job's."""
+        """For each movable allocation on a node, yield its move if that lets the job fit."""
         books = self._state.books
         there = [(books.job_of(row), books.attempts.ordinal[row], at) for row, at in books.nodes.rows[slot].items()]
         movable = [each for each in there if moving.may_move(books, each[0], job)]
@@ -103,7 +102,7 @@ class _Look:
                 yield None if moving.fault(books, move) else move
 
     def _best_two(self, mover: JobRecord) -> list[int]:
-        """Nodes with room for one more of a job; one of them may be where it is."""
+        """Return the two best nodes for one more allocation of a job. One may be its current node."""
         books, world = self._state.books, self._state.world(self._absent)
         request = request_for(mover, world.resources)
         fits = filters.verdicts(world, request, books.reservations.used_for(mover, world.used)) == filters.FITS
@@ -121,5 +120,5 @@ class _Look:
 
 
 def _harm(mover: JobRecord) -> tuple[int, ...]:
-    """Sorts first whom a restart hurts least: the less important, who has other copies, the smaller, the newer."""
+    """Return a sort key for the least disruptive move: lower priority, then replicated, then smaller, then newer."""
     return mover.spec.priority, mover.replicas == 1, mover.spec.gpu_thousandths, -mover.number

@@ -1,7 +1,4 @@
-"""What differs between two specifications of a job, field by field, as a job file says it.
-
-Owns: the words for it.  Must not know: versions, or what a difference leads to.
-"""
+"""Compare two versions of a job field by field, using the job file's field names and units."""
 
 from __future__ import annotations
 
@@ -14,8 +11,8 @@ from msgspec import Struct
 from scheduler.model import ResolvedJob
 from scheduler.units import format_cpu, format_gpu, format_memory
 
-_INLINE: Final = ("workload", "rules", "update", "timetable")
-"""Their fields stand in the job file itself, or have a name of their own below."""
+_INLINE: Final = ("workload", "rules", "update", "cron")
+"""Structs whose own name does not appear in job file paths."""
 
 
 def _seconds(milliseconds: int) -> int:
@@ -36,7 +33,7 @@ _WRITTEN: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "limits.memory_bytes": ("resources.limits.memory", format_memory),
     "limits.pids": ("resources.limits.pids", int),
     "grace_s": ("terminationGracePeriodSeconds", int),
-    "run_s_max": ("activeDeadlineSeconds", int),
+    "active_deadline_s": ("activeDeadlineSeconds", int),
     "restart_policy": ("restartPolicy", str),
     "backoff_limit": ("backoffLimit", _bound),
     "preemption": ("preemptionPolicy", str),
@@ -50,7 +47,7 @@ _WRITTEN: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "zone": ("timeZone", str),
     "overlap": ("concurrencyPolicy", str),
 }
-"""Amounts and what the job file calls otherwise: its name for it, and how it spells a value."""
+"""Fields with another name or unit in the job file: (name, formatter)."""
 _RENAMED: Final = {
     "extended": "resources.requests",
     "container_ports": "ports.containerPort",
@@ -58,17 +55,17 @@ _RENAMED: Final = {
     "node_selector": "nodeSelector",
     "node_terms": "affinity.nodeAffinity",
     "node_preferences": "affinity.nodeAffinity",
-    "neighbours.near": "affinity.podAffinity",
-    "neighbours.rather_near": "affinity.podAffinity",
-    "neighbours.apart": "affinity.podAntiAffinity",
-    "neighbours.rather_apart": "affinity.podAntiAffinity",
+    "pod_affinity.required": "affinity.podAffinity",
+    "pod_affinity.preferred": "affinity.podAffinity",
+    "pod_affinity.required_anti": "affinity.podAntiAffinity",
+    "pod_affinity.preferred_anti": "affinity.podAntiAffinity",
     "spread": "topologySpreadConstraints",
 }
-"""What else has another name there; what is inside keeps its own."""
+"""Path prefixes with another name in the job file. The rest of the path is kept."""
 
 
 def differences(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
-    """``{field, before, after}`` for whatever is not the same, in the order of the specification."""
+    """Return ``{field, before, after}`` for each changed field, in declaration order."""
     return list(_between("", before, after))
 
 
@@ -88,7 +85,7 @@ def _between(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
 
 
 def _renamed(path: str) -> str:
-    """The job file's name for a path that is not in `_WRITTEN`."""
+    """Return the job file's name for a path that is not in `_FORMATTED`."""
     for ours, theirs in _RENAMED.items():
         if path == ours or path.startswith(f"{ours}."):
             return theirs + path[len(ours) :]

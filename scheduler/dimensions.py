@@ -1,11 +1,8 @@
-"""What is booked: the dimensions of a request, in one order.
+"""Resource names, resource vectors and overcommit factors.
 
-Owns: the names of resources, amounts as vectors, and what one allocation of a job takes of each.
-Must not know: nodes, or what is left of anything.
-
-Whoever counts resources (placement, apply, quotas) takes the names from here, so that a new one is counted everywhere.
-Every node has `RESOURCES`; *extended* ones, such as ``example.com/fpga``, are what agents announce, and follow them in
-the order in which a state came to know them (`engine.room`).
+Placement, apply and quotas all take the resource names from here. Every node has the built-in `RESOURCES`. Extended
+resources, such as ``example.com/fpga``, are advertised by agents and follow the built-in ones in a vector, in the order
+in which the state first saw them.
 """
 
 from __future__ import annotations
@@ -17,14 +14,14 @@ from scheduler.model import Capacity, ResolvedJob
 
 STORAGE: Final = "ephemeral-storage"
 RESOURCES: Final = ("cpu", "memory", "pids", STORAGE)
-"""Order of vectors: millicores, bytes, count, bytes."""
+"""The order of vector elements. The units are millicores, bytes, count and bytes."""
 EXTENDED_FROM: Final = len(RESOURCES)
 GPU: Final = "gpu"
-"""Thousandths of GPUs.  No part of vectors: a node's GPUs are told apart (`engine.gpus`)."""
+"""Measured in thousandths of a GPU. Not part of vectors, because GPUs are tracked per device."""
 
 
 def vector(amounts: Capacity, resources: Sequence[str] = RESOURCES) -> tuple[int, ...]:
-    """Amounts in the order of `resources`, which begin with `RESOURCES`; what is not among them is left out."""
+    """Return the amounts in the order of `resources`, which must start with `RESOURCES`. Others are dropped."""
     always = (amounts.cpu_millicores, amounts.memory_bytes, amounts.pids, amounts.storage_bytes)
     if len(resources) == EXTENDED_FROM:
         return always
@@ -42,7 +39,7 @@ def amounts_of(vector: Sequence[int], resources: Sequence[str]) -> Capacity:
 
 
 def shown(amounts: Capacity) -> dict[str, int]:
-    """Amounts as the API and the trace tell them, with their units in the names."""
+    """Return the amounts as shown in the API and the trace, with units in the keys."""
     return {
         "cpu_millicores": amounts.cpu_millicores,
         "memory_bytes": amounts.memory_bytes,
@@ -53,16 +50,16 @@ def shown(amounts: Capacity) -> dict[str, int]:
 
 
 def need_of(job: ResolvedJob) -> Capacity:
-    """What one allocation of a job books of its node, but for GPUs and ports."""
+    """Return the resources that one allocation of a job requests, excluding GPUs and ports."""
     return Capacity(job.cpu_millicores, job.memory_bytes, job.pids, job.storage_bytes, job.extended)
 
 
 def booked(job: ResolvedJob) -> dict[str, int]:
-    """What one allocation of a job takes, by name of resource; what it does not ask for is left out."""
+    """Return the non-zero requests of one allocation of a job, by resource name."""
     return named(need_of(job), job.gpu_thousandths)
 
 
 def named(need: Capacity, gpu_thousandths: int) -> dict[str, int]:
-    """Amounts by name of resource, without those that are 0."""
+    """Return the non-zero amounts by resource name."""
     amounts = dict(zip(RESOURCES, vector(need), strict=True)) | need.extended | {GPU: gpu_thousandths}
     return {name: amount for name, amount in amounts.items() if amount}

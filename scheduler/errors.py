@@ -1,8 +1,4 @@
-"""The errors of the scheduler.
-
-Owns: what can go wrong between a job file and a committed placement, with code and hint.
-Must not know: HTTP statuses or exit codes; the API and the command line translate these.
-"""
+"""The scheduler's errors, each with a stable code. The API and the CLI map them to HTTP statuses and exit codes."""
 
 from __future__ import annotations
 
@@ -11,14 +7,13 @@ from typing import Any
 from raft.errors import SkerryError
 
 REASON_MAX = 300
-"""Characters in the reason for a quarantine."""
+"""Maximum length of a quarantine reason, in characters."""
 
 
 class JobFileError(SkerryError):
-    """A job file cannot be used.
+    """A job file is invalid.
 
-    ``details["field"]`` is the path of the offending field, such as
-    ``resources.limits.memory`` or ``ports[1].hostPort``; "" means the file as a whole.
+    ``details["field"]`` is the path of the offending field, such as ``ports[1].hostPort``, or "" for the whole file.
     """
 
     code = "bad-job"
@@ -56,19 +51,19 @@ class CommandTooNew(SkerryError):
 
 
 class NotUpgraded(SkerryError):
-    """Some replica runs an older program, which would stop over this command: it was not written."""
+    """A replica runs an older version that cannot apply this command. It was not appended to the log."""
 
     code = "not-upgraded"
 
 
 class SnapshotTooNew(SkerryError):
-    """A snapshot was written by a newer program: this replica must stop rather than lose a part of it."""
+    """A snapshot was written by a newer version. This replica must stop rather than drop part of it."""
 
     code = "snapshot-too-new"
 
 
 class NodeUnreachable(SkerryError):
-    """No replica holds a session of this node, or its agent does not answer."""
+    """No replica has a session with this node, or its agent does not respond."""
 
     code = "node-unreachable"
     retryable = True
@@ -83,14 +78,14 @@ class NodeInUse(SkerryError):
 class NeverFits(SkerryError):
     """No registered node could hold one allocation of the job, even when empty.
 
-    ``details["nearest"]`` is the node that comes closest and what would have to change.
+    ``details["nearest"]`` names the closest node and the change that would make the job fit.
     """
 
     code = "never-fits"
 
     @classmethod
     def because(cls, job: str, misfit: dict[str, Any]) -> NeverFits:
-        """From what `scheduler.explain.could_ever_fit` found."""
+        """Build the error from the result of `check_feasible`."""
         nearest = misfit.get("nearest")
         near = f"nearest is node {nearest['node']}: {nearest['change']}" if nearest else "add a larger node"
         details = {key: value for key, value in misfit.items() if key != "reason"}
@@ -110,13 +105,13 @@ class NodeNotFound(SkerryError):
 
 
 class LabelReserved(SkerryError):
-    """This label says what a node is, and cannot be given."""
+    """The label is set by Skerry and cannot be changed."""
 
     code = "bad-node-mark"
 
 
 class PoolNotFound(SkerryError):
-    """No node is in a pool of this name, and nobody made one."""
+    """No pool with this name was created, and no node belongs to one."""
 
     code = "no-such-pool"
 
@@ -128,7 +123,7 @@ class AllocationNotFound(SkerryError):
 
 
 class NotReady(SkerryError):
-    """This replica knows no leader, or has not applied what is committed."""
+    """This replica knows no leader, or has not caught up with the log."""
 
     code = "not-ready"
     retryable = True
@@ -141,49 +136,49 @@ class TraceNotFound(SkerryError):
 
 
 class RefusedByState(SkerryError):
-    """The command was committed, and applying it refused it: it had no effect.  Carries apply's own code.
+    """The command was committed, but the state machine rejected it, so it had no effect.
 
-    `in_doubt`: an earlier attempt of the same call may have had one, and be why.
+    With `in_doubt`, an earlier attempt of the same request may have taken effect and caused the rejection.
     """
 
     def __init__(self, code: str, message: str, hint: str, *, in_doubt: bool = False) -> None:
         super().__init__(message, hint=hint)
-        self.code = code  # type: ignore[misc]  # per refusal, not per class
+        self.code = code  # type: ignore[misc]  # set per instance
         if in_doubt:
             self.outcome = "unknown"  # type: ignore[misc]
 
 
 class Forgotten(SkerryError):
-    """A client session is over, or has forgotten a request: whether an earlier try took effect is not known."""
+    """A client session has ended or no longer remembers a request. An earlier try may have taken effect."""
 
     code = "session-expired"
     outcome = "unknown"
 
     def __init__(self, code: str, message: str, hint: str) -> None:
         super().__init__(message, hint=hint)
-        self.code = code  # type: ignore[misc]  # per refusal, not per class
+        self.code = code  # type: ignore[misc]  # set per instance
 
 
 class Undecided(SkerryError):
-    """A client session can be prolonged neither now nor perhaps later: whether it has run out is being decided."""
+    """A client session cannot be renewed because its expiry is being committed."""
 
     code = "session-undecided"
     retryable = True
 
 
 class LockNameError(SkerryError):
-    """No lock can have this name."""
+    """The lock name is invalid."""
 
     code = "bad-lock"
 
 
 class LockBusy(SkerryError):
-    """Another session holds the lock, and went on to."""
+    """Another session holds the lock and did not release it in time."""
 
     code = "lock-held"
 
 
 class LockLost(SkerryError):
-    """A lock was held, and could not be renewed in time: another may hold it."""
+    """A held lock could not be renewed in time. Another client may hold it now."""
 
     code = "lock-lost"

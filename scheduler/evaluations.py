@@ -1,15 +1,13 @@
-"""Which allocations need an attempt, and from when on: derived from committed state alone.
+"""Derive from committed state which allocations need a new attempt, and when.
 
-Owns: the rule (`due_ms`) and the enumeration.  Must not know: where an attempt should go.
-Nothing here is stored in the log, so no evaluation is lost with a replica: any leader derives
-the same work from the state it applied.  The queues inside the state are kept in step with
-every command; enumerating them costs what it returns, never a scan of all allocations.
+Evaluations are not stored in the log, so none is lost with a replica. Every command keeps the pending queues up to
+date, so listing them never scans all allocations.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec import Struct
 
@@ -18,11 +16,22 @@ from scheduler.model import AllocationState, RestartPolicy
 
 if TYPE_CHECKING:
     from scheduler.state.allocations import AttemptTable
-    from scheduler.state.jobs import JobRecord
-    from scheduler.state.state import State
+    from scheduler.state.jobs import JobRecord, JobTable
 
 FAIR_SHARE: Final = 32
-"""Allocations taken from one job before the next job has its turn."""
+"""Allocations taken from one job before moving on to the next."""
+
+
+class _Tables(Protocol):
+    jobs: JobTable
+    attempts: AttemptTable
+
+
+class _HasTables(Protocol):
+    """The part of the FSM that is read here. The FSM imports this module, so it cannot be named."""
+
+    @property
+    def books(self) -> _Tables: ...
 
 
 class Pending(Struct, frozen=True):
@@ -35,16 +44,16 @@ class Pending(Struct, frozen=True):
 
 
 def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
-    """When allocation `ordinal` may get its next attempt; 0 = now, None = it needs none.
+    """Return when allocation `ordinal` may get its next attempt: Unix milliseconds, 0 for now, or None for never.
 
-    The rules, first match:
-      1. a stopped or quarantined job, a failed gang, or an ordinal beyond `replicas`, needs none; a periodic job has
-         none to start before the first run since it was submitted;
-      2. without an attempt: now;
-      3. with a live attempt (also one that is stopping): none, its exit comes first;
-      4. with an unknown one: none, unless its node is lost and ends `stop` workloads by itself: then now;
-      5. an attempt of an earlier shape or run of the job, or one that was stopped on purpose: now;
-      6. else the restart policy decides, after a back-off from the committed time of the exit.
+    The first matching rule applies:
+      1. Never, if the job is stopped, quarantined, a failed gang or waiting for its first scheduled run, or if the
+      ordinal is not below `replicas`.
+      2. Now, if there is no attempt yet.
+      3. Never, while an attempt is placed, running or stopping. Its exit comes first.
+      4. For an unknown attempt: now, if its node is lost and the attempt is fenced by the lease. Otherwise never.
+      5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
+      6. Otherwise the restart policy decides, with a backoff from the committed exit time.
     """
     if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_its_time or job.gang_failed:
         return None
@@ -65,11 +74,11 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     return attempts.ended_ms[row] + backoff_ms(attempts.streak[row])
 
 
-def pending(state: State, now_ms: int, *, limit: int = 1024) -> list[Pending]:
-    """Allocations that may be placed at `now_ms` (Unix milliseconds), at most `limit`.
+def pending(state: _HasTables, now_ms: int, *, limit: int = 1024) -> list[Pending]:
+    """Return up to `limit` allocations that may be placed at `now_ms` (Unix milliseconds).
 
-    A higher priority goes first; jobs of one priority take turns of `FAIR_SHARE`, so a job of
-    100,000 does not keep a small one waiting.
+    Higher priorities come first. Jobs of equal priority take turns of `FAIR_SHARE` allocations, so that a huge job does
+    not starve a small one.
     """
     jobs, taken = state.books.jobs, list[Pending]()
     jobs.promote(now_ms)
@@ -78,7 +87,7 @@ def pending(state: State, now_ms: int, *, limit: int = 1024) -> list[Pending]:
     return taken
 
 
-def _take_turns(state: State, jobs: Sequence[JobRecord], taken: list[Pending], limit: int) -> None:
+def _take_turns(state: _HasTables, jobs: Sequence[JobRecord], taken: list[Pending], limit: int) -> None:
     queues = [(job, job.waiting.ready()) for job in jobs]
     while queues and len(taken) < limit:
         again = []
@@ -95,12 +104,12 @@ def _take_turns(state: State, jobs: Sequence[JobRecord], taken: list[Pending], l
         queues = again
 
 
-def next_attempt(state: State, job: JobRecord, ordinal: int) -> int:
-    """The number of the attempt to come; the first is 1."""
+def next_attempt(state: _HasTables, job: JobRecord, ordinal: int) -> int:
+    """Return the number of the next attempt, starting at 1."""
     row = job.newest_row(ordinal)
     return 1 if row < 0 else state.books.attempts.attempt[row] + 1
 
 
-def next_due_ms(state: State) -> int | None:
-    """When the earliest back-off ends, Unix milliseconds; None when nothing backs off."""
+def next_due_ms(state: _HasTables) -> int | None:
+    """Return when the earliest backoff ends, in Unix milliseconds, or None if there is none."""
     return state.books.jobs.lines.next_due_ms()

@@ -1,7 +1,4 @@
-"""Evicting what has tolerated a taint for as long as it does, on the leader.
-
-Owns: when the state is told so.  Must not know: who has to leave, or by when (`scheduler.state.evicting`).
-"""
+"""The controller that evicts allocations whose toleration of a NoExecute taint has expired."""
 
 from __future__ import annotations
 
@@ -12,18 +9,18 @@ from scheduler.housekeeping import Housekeeper
 from scheduler.state.evicting import due
 
 IDLE_S = 30.0
-"""Look again after this long: the wall clock may have been set."""
+"""Maximum sleep, in case the wall clock was changed."""
 PAUSE_S = 0.2
-"""Between two looks."""
+"""Minimum time between two passes."""
 NODES_AT_ONCE = 64
-"""Looked at without others having the event loop."""
+"""Nodes checked before yielding to the event loop."""
 
 
 class Evictor(Housekeeper):
-    """One replica's; most clusters have nothing for it to look at."""
+    """Propose evictions when ``tolerationSeconds`` runs out."""
 
     def applied(self, index: int) -> None:
-        """The state moved on; of interest only where something runs under a taint, and some job does so for a time."""
+        """Wake the loop if there are both tainted nodes and jobs with time-limited tolerations."""
         if self._state.books.jobs.lingering and self._state.books.nodes.evicting:
             self._woken.ring()
 
@@ -35,7 +32,7 @@ class Evictor(Housekeeper):
             for first in range(0, len(slots), NODES_AT_ONCE):
                 command, next_ms = due(books, self._wall_ms(), slots[first : first + NODES_AT_ONCE])
                 if command is not None:
-                    await self._propose(command, "nothing was evicted")
+                    await self._propose(command, "an eviction was not committed")
                 soonest_ms = min(soonest_ms, next_ms)
                 await asyncio.sleep(0)
             await asyncio.sleep(PAUSE_S)

@@ -1,11 +1,8 @@
-"""Why an allocation is where it is, or nowhere: in numbers and in words.
+"""Explain a job's placement: the filter each node fails, the scores of those that fit, and the nearest miss.
 
-Owns: the explanation's shape (DESIGN.md §13) and the nearest miss.
-Must not know: how decisions are made; it asks the same filters and scores that decide.
-
-An explanation is about the present: for a job with waiting allocations, about the next one to
-be placed; for a placed job, about its first live allocation as if it were decided now, its
-own bookings set aside.
+Explanations run the planner's own filters and scores on the current state. For a job with pending allocations they
+describe the next one to be placed. For a placed job they describe its first allocation as if it were placed now,
+ignoring the capacity that it holds itself.
 """
 
 from __future__ import annotations
@@ -21,10 +18,10 @@ from scheduler.dimensions import RESOURCES, STORAGE, need_of
 from scheduler.engine import affinity, between, filters, gathering, gpus, marks, profiles, scores, spread
 from scheduler.engine.decision import preferences
 from scheduler.engine.filters import FITS, Verdicts
-from scheduler.engine.flights import request_for
 from scheduler.engine.groups import passing
 from scheduler.engine.ports import shown as shown_port
-from scheduler.engine.world import Flags, Int64s, PlacementRequest, World
+from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.guarded import in_the_way
 from scheduler.jobrules import RESERVED
 from scheduler.model import ALL_POOLS, NodeTerm, ResolvedJob, job_id
@@ -36,13 +33,14 @@ from scheduler.state.pools import exists
 from scheduler.state.preempting import holding
 from scheduler.state.state import State
 from scheduler.state.views import counts as job_counts
-from scheduler.state.views import state_of
+from scheduler.state.views import request_for, state_of
 from scheduler.taints import spelled
 from scheduler.units import format_cpu, format_memory
 
 NODES_SHOWN: Final = 1_000
 _PPM: Final = 1_000_000
 _SPELL: Final[dict[str, Callable[[int], str]]] = {"cpu": format_cpu, "memory": format_memory, STORAGE: format_memory}
+# What each failed filter adds to a node's distance from fitting. A resource adds its relative shortfall.
 _COSTS: Final = {
     "node-ready": _PPM,
     "node-connected": 2 * _PPM,
@@ -52,22 +50,26 @@ _COSTS: Final = {
     "node-affinity": _PPM,
 }
 _COSTS_BETWEEN: Final = 4 * _PPM
-"""Of a rule between workloads or a label that says what a node is, which no change of the node itself mends."""
-"""What a failed filter adds to a node's distance; a resource adds its shortage over its need."""
+"""The cost of a failure that no change to the node can fix, such as pod affinity or a reserved label."""
 
 
 def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
-    """Explain one job (``namespace/name``); None when there is no such job.
+    """Explain one job (``namespace/name``), or return None if it does not exist.
 
-    Keys: job, state, allocation (the one explained, or None), priority, placed (every wanted allocation
-    has been given a node and none waits for another), reason, counts (allocations by state, nodes
-    by first failing filter), nodes[node, filter, need, have] (filter None = fits),
-    nearest{node, change} or None, quota{namespace, lacks, reason, change} where one keeps it waiting,
-    profile (by which nodes are chosen), scores[node, score, of, parts, failure_penalty?] of fitting nodes, best first,
-    replaced[allocation, from, to, why] (`scheduler.replacements`).
+    Returns:
+        job, state, priority, profile: The job and its scheduling profile.
+        allocation: The allocation that is explained, or None.
+        placed: Whether no allocation is pending.
+        reason: A one-line summary.
+        counts: Allocations by state, and nodes by first failing filter.
+        nodes: [{node, filter, need, have}], where a filter of None means that the node fits.
+        nearest: {node, change} or None.
+        quota: {namespace, lacks, reason, change} if a quota blocks the job.
+        scores: [{node, score, of, parts, failure_penalty?}] for the nodes that fit, best first.
+        replaced: [{allocation, from, to, why}].
 
     Raises:
-        JobError: an internal error; the caller quarantines the job.
+        JobError: An internal error occurred. The caller quarantines the job.
     """
     record = state.books.jobs.get(job)
     if record is None:
@@ -149,7 +151,7 @@ def _explained(
 
 
 def why_not_placed(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
-    """One line why not every allocation of the job is placed; "" when nothing waits."""
+    """Return a one-line reason why the job is not fully placed, or "" if it is."""
     record = state.books.jobs.get(job)
     if record is None or not (len(record.waiting) or unknown(state, record)):
         return ""
@@ -158,11 +160,11 @@ def why_not_placed(state: State, job: str, now_ms: int, absent: Sequence[str] = 
 
 
 def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
-    """Whether some node could hold one allocation if it were empty.
+    """Check whether any node could hold one allocation of the job if that node were empty.
 
     Returns:
-        None when one could, or when no node is registered yet, of all or of a pool that exists; else reason, counts,
-        nodes and nearest as in `explain`, by total capacity.
+        None if one could, or if the cluster or the job's pool has no nodes yet. Otherwise reason, counts, nodes and
+        nearest as in `explain`, based on total capacity.
     """
     nodes = state.books.nodes
     need, room = nodes.vector(need_of(job)), nodes.room
@@ -170,7 +172,7 @@ def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
         all(map(le, need, map(min, room.sizes[slot], room.largest[slot])))
         for slot in (range(len(nodes)) if job.pool == ALL_POOLS else nodes.pooled(job.pool))
     ):
-        return None  # mostly the first node will do, however many there are
+        return None  # fast path: the first node usually fits
     if awaits_nodes(state, job.pool):
         return None
     real = state.world()
@@ -203,13 +205,13 @@ def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
 
 
 def awaits_nodes(state: State, pool: str) -> bool:
-    """Whether no node is registered yet, of all or of a pool that exists: then nothing says what could ever fit."""
+    """Return whether the cluster, or this existing pool, has no nodes yet, so that feasibility cannot be checked."""
     nodes, pools = state.books.nodes, state.books.pools
     return not nodes.slot_of or (pool != ALL_POOLS and not nodes.pooled(pool) and exists(pools, nodes, pool))
 
 
 def _subject(job: JobRecord) -> int | None:
-    """The ordinal to explain: ready, else backing off, else the first of the job, if it wants any."""
+    """Choose the ordinal to explain: a ready one, else one in backoff, else the first, if the job has any."""
     for ordinal in job.waiting.ready():
         return ordinal
     for ordinal in job.waiting.later():
@@ -218,7 +220,7 @@ def _subject(job: JobRecord) -> int | None:
 
 
 def _without(state: State, world: World, request: PlacementRequest, row: int) -> tuple[World, PlacementRequest]:
-    """The world and request with the bookings of a live attempt set aside."""
+    """Return the cluster snapshot and request with a live attempt's resources released."""
     attempts = state.books.attempts
     slot = attempts.node[row]
     used = np.array(world.used)
@@ -243,7 +245,7 @@ def _node_counts(state: State, verdicts: Verdicts, request: PlacementRequest) ->
 
 
 def _room(world: World, request: PlacementRequest, verdicts: Verdicts) -> int:
-    """For how many requests at once the nodes that fit have room; spread constraints may allow fewer."""
+    """Return how many allocations fit at once on the feasible nodes. Spread constraints may allow fewer."""
     if not (verdicts == FITS).any():
         return 0
     left = [whole - taken for whole, taken in zip(world.capacity, world.used, strict=True)]
@@ -252,7 +254,7 @@ def _room(world: World, request: PlacementRequest, verdicts: Verdicts) -> int:
 
 
 def _room_ever(state: State, world: World, request: PlacementRequest) -> int:
-    """The same if nothing ran anywhere."""
+    """Like `_gang_capacity`, for an empty cluster."""
     nothing = tuple(np.zeros(len(world), dtype=np.int64) for _ in world.resources)
     empty = replace(world, used=nothing, ports={}, crowd=None, gpus=state.books.nodes.gpus.whole(len(world)))
     return _room(empty, request, filters.verdicts(empty, request, nothing))
@@ -274,9 +276,9 @@ def _nodes(state: State, world: World, request: PlacementRequest, verdicts: Verd
 
 
 def _standing(entry: Registration) -> str:
-    """Why a node takes no work."""
+    """Describe why a node is not schedulable."""
     if not entry.lost_index and not entry.settled:
-        return "waiting for the lease of its former sandboxer to run out"
+        return "waiting for the lease of its previous sandboxer to expire"
     return entry.shown_state
 
 
@@ -303,7 +305,7 @@ def _scores(
 
 
 def _nearest(state: State, world: World, request: PlacementRequest, *, whole: bool = False) -> dict[str, Any] | None:
-    """The node that misses by least, and what would make it fit."""
+    """Return the node that comes closest to fitting, and the changes that would make it fit."""
     known = list(state.books.nodes.slot_of.values())
     if not known:
         return None
@@ -314,7 +316,7 @@ def _nearest(state: State, world: World, request: PlacementRequest, *, whole: bo
 
 
 def _gpus_enough(state: State, world: World, request: PlacementRequest) -> Flags:
-    """The nodes whose GPUs would do if nobody had any of them."""
+    """Return a mask of the nodes whose GPUs would suffice if all were free."""
     unused = replace(world, gpus=state.books.nodes.gpus.whole(len(world)))
     return filters.gpu_free(unused, request.gpu_thousandths)
 
@@ -355,28 +357,26 @@ def _changes(state: State, world: World, request: PlacementRequest, slot: int, *
         if entry.lost_index:
             changes.append(f"bring {node} back, it is lost")
         elif not entry.settled:
-            changes.append(f"wait until the lease of {node}'s former sandboxer has run out")
+            changes.append(f"wait until the lease of {node}'s previous sandboxer has expired")
         else:
             changes.append(f"uncordon {node}")
     if not world.present[slot]:
         changes.append(f"bring the agent of {node} back")
     if not marks.in_pool(request.pool, world.labels, len(world))[slot]:
         pool = filters.pool_of(world, slot)
-        changes.append(f"add a node to pool {request.pool}, or let the job go to pool {pool}, as {node} is in")
+        changes.append(f"add a node to pool {request.pool}, or move the job to pool {pool}, which contains {node}")
     for label in filters.labels_missing(world, request, slot):
         text = filters.labels_listed([label])
         own = label[0].startswith(RESERVED)
-        changes.append(f"select no {text}, which {node} cannot be given" if own else f"label {node} {text}")
+        changes.append(f"remove the selector {text}, which cannot be set on {node}" if own else f"label {node} {text}")
     for taint in filters.repelled_by(world, request, slot):
         if taint in state.books.nodes.entries[slot].given_taints:
             way = f"untaint {node} {spelled(taint)}"
         else:
-            way = ENDS.get(taint.key, f"take {spelled(taint)} out of agent.taints of {{}}").format(node)
+            way = ENDS.get(taint.key, f"remove {spelled(taint)} from agent.taints of {{}}").format(node)
         changes.append(f"{way}, or tolerate it")
     if not profiles.admitted(world, request)[slot]:
-        changes.append(
-            f"choose another profile than {profiles.profile_of(world, request).name}, which leaves {node} out"
-        )
+        changes.append(f"choose a profile other than {profiles.profile_of(world, request).name}, which excludes {node}")
     changes += _rule_changes(world, request, slot)
     for name in (*RESOURCES, *sorted(request.extended)):
         most, free = (int(amounts[slot]) for amounts in filters.amounts(world, world.used, name))
@@ -396,14 +396,14 @@ def _changes(state: State, world: World, request: PlacementRequest, slot: int, *
 
 
 def _rule_changes(world: World, request: PlacementRequest, slot: int) -> list[str]:
-    """What would make a node pass rules of affinity and spreading."""
+    """List the changes that would make a node pass the affinity and spread rules."""
     node, rules, changes = world.names[slot], request.rules, []
     if not between.wanted(filters.ground(world), request)[slot]:
         terms = rules.node_terms or ()
         able = [term for term in terms if _may_be_labelled(world, term, slot)]
         spelled_out = " or ".join(map(filters.term_spelled, able or terms))
         changes.append(
-            f"label {node} so that {spelled_out}" if able else f"ask for less than {spelled_out}, which no label mends"
+            f"label {node} so that {spelled_out}" if able else f"relax {spelled_out}, which no label can satisfy"
         )
     evenly, near, apart = (
         all(sieve.admits(slot) for sieve in sieves) for sieves in filters.between_workloads(world, request)
@@ -412,16 +412,16 @@ def _rule_changes(world: World, request: PlacementRequest, slot: int) -> list[st
         changes.append(f"label {node} with its {' and '.join(homeless)}")
     elif not evenly:
         names = ", ".join(filters.spread_spelled(each) for each in spread.hard(rules.spread))
-        changes.append(f"place others of its kind elsewhere first, or ask for less than {names}")
+        changes.append(f"place matching workloads elsewhere first, or relax {names}")
     if not near and not homeless:
         changes.append(f"run {'; '.join(map(filters.neighbour_spelled, rules.neighbours.near))}")
     if not apart:
-        changes.append(f"stop what has to be apart from it where {node} is")
+        changes.append(f"stop the workloads in the domain of {node} that conflict by anti-affinity")
     return changes
 
 
 def _may_be_labelled(world: World, term: NodeTerm, slot: int) -> bool:
-    """Whether labels can bring the node into a term: what asks for its name, pool and the like has to hold already."""
+    """Return whether adding labels could make the node match a term. Reserved labels must match already."""
     own = tuple(row for row in term.match_expressions if row.key.startswith(RESERVED))
     fixed = NodeTerm(own, term.match_fields)
     return fixed == NodeTerm() or bool(affinity.in_term(fixed, world.names, world.labels)[slot])

@@ -1,9 +1,3 @@
-"""What replicas ask of the leader on behalf of their callers, as data.
-
-Owns: the bodies of the link call ``propose``, and how an error crosses a link without losing its code and outcome.
-Must not know: sockets, or who leads.
-"""
-
 from __future__ import annotations
 
 from typing import Any
@@ -18,10 +12,10 @@ PROPOSE = "propose"
 
 
 class ProposeCall(Struct, frozen=True, gc=False, array_like=True):
-    """Commit and apply `data` within `timeout_ms`.
+    """A request to commit and apply `data` within `timeout_ms`.
 
-    `term`: in which the called replica leads, as its caller knows; 0 from an older program.  In another term the call
-    is late: its caller has asked again by now, and may have asked for something else since.
+    `term` is the leader's term as the sender knows it, or 0 from an older version. A request from another term is
+    stale: its sender has retried since, and may have sent later requests.
     """
 
     data: bytes
@@ -41,7 +35,7 @@ class Failure(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Answer(Struct, frozen=True, gc=False, array_like=True):
-    """Where the command was committed; `result` is the encoded result of apply."""
+    """The log position of a committed command and its encoded result, or the failure."""
 
     index: int
     term: int
@@ -50,7 +44,7 @@ class Answer(Struct, frozen=True, gc=False, array_like=True):
 
 
 class RemoteError(SkerryError):
-    """An error as another replica told it; carries that replica's code and outcome."""
+    """An error from another replica, with its original code and outcome."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure.message, hint=failure.hint, **failure.details)
@@ -65,37 +59,37 @@ _answer_decoder = msgspec.msgpack.Decoder(Answer)
 
 
 def encode_call(call: Struct) -> bytes:
-    """Wire bytes of a call."""
+    """Encode a request."""
     return _encoder.encode(call)
 
 
 def decode_propose(body: bytes) -> ProposeCall:
-    """Raises msgspec.DecodeError or ValidationError."""
+    """Decode a forwarded proposal. Raises msgspec.DecodeError or ValidationError."""
     return _propose_decoder.decode(body)
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """Wire bytes of an answer."""
+    """Encode a response."""
     return _encoder.encode(answer)
 
 
 def refusal(error: SkerryError) -> Answer:
-    """The answer that carries `error`."""
+    """Wrap an error in a response."""
     failure = Failure(error.code, error.message, error.hint, error.retryable, error.outcome, error.details)
     return Answer(0, 0, b"", failure)
 
 
 def told(error: PeerError) -> Failure:
-    """What a peer's link said, with the peer's own code and outcome instead of the link's."""
+    """Extract the peer's own code and outcome from a transport error."""
     return Failure(error.peer_code, error.message, error.hint, error.peer_retryable, error.peer_outcome, error.details)
 
 
 def decode_answer(body: bytes) -> Answer:
-    """The answer, or its error raised.
+    """Decode a response, raising the error it carries, if any.
 
     Raises:
-        RemoteError: the other replica refused.
-        msgspec.DecodeError, msgspec.ValidationError: not an answer.
+        RemoteError: The other replica rejected the request.
+        msgspec.DecodeError, msgspec.ValidationError: The body is malformed.
     """
     answer = _answer_decoder.decode(body)
     if answer.failure is not None:

@@ -1,8 +1,3 @@
-"""Whose disruption budget keeps a job waiting that could displace them.
-
-Owns: which less important work would make room if it might go.  Must not know: how victims are chosen.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -21,14 +16,14 @@ NAMED: Final = 4
 
 
 def in_the_way(state: State, job: JobRecord, world: World, request: PlacementRequest, verdicts: Verdicts) -> str:
-    """Those jobs and where they stand, in words; "" when room could be made without them, or not even with them.
+    """Describe the disruption budgets that keep a job from preempting others, or return "" if they are not the cause.
 
     Args:
-        state: the applied state.
-        job: that waits.
-        world: the nodes.
-        request: of the allocation that fits nowhere, or of the gang that does not fit together.
-        verdicts: why not, by node.
+        state: The applied state.
+        job: The pending job.
+        world: The cluster snapshot.
+        request: The request of the unschedulable allocation or gang member.
+        verdicts: The first failing filter of each node.
     """
     books, count, priority = state.books, len(world), job.spec.priority
     wanted = job.waiting.ready_count() if job.spec.gang else 1
@@ -39,7 +34,7 @@ def in_the_way(state: State, job: JobRecord, world: World, request: PlacementReq
     _, freed = levels[-1]
     names = filters.filters_of(request)
     may = np.isin(verdicts, [FITS, *(names.index(name) for name in (*RESOURCES, *filters.BETWEEN) if name in names)])
-    # For how many each node would have room without less important work, and beside what of it may not go.
+    # How many allocations fit on each node if all lower priorities are preempted, and if budgets are respected.
     without = np.where(may, wanted, 0)
     beside = without.copy()
     for sieve in [sieve for sieves in filters.between_workloads(world, request) for sieve in sieves]:
@@ -54,4 +49,4 @@ def in_the_way(state: State, job: JobRecord, world: World, request: PlacementReq
         return ""
     jobs = [books.jobs.by_number[number] for number in held.jobs_on(np.flatnonzero(without), priority - 1)]
     told = [f"{each.id} ({books.budgets.standing(each)})" for each in jobs[:NAMED]]
-    return f"disruption budgets keep less important work in place: {', '.join(told)}{' …' if jobs[NAMED:] else ''}"
+    return f"disruption budgets prevent preemption: {', '.join(told)}{' …' if jobs[NAMED:] else ''}"

@@ -1,10 +1,7 @@
-"""Distributed locks, as a program holds them.
+"""The client side of a distributed lock: acquire it, keep its session alive and track its deadline.
 
-Owns: keeping a lock's session alive, and knowing until when the lock is surely held.
-Must not know: which replica answers, or what is done under the lock.
-
-The lock is held until a moment that is counted from when the last confirmed renewal was *sent*; the cluster counts from
-later, and gives the lock to nobody else before.
+The client counts the TTL from when it *sent* the last confirmed renewal. The cluster counts from a later moment, so it
+never grants the lock to another client before this deadline.
 """
 
 from __future__ import annotations
@@ -20,42 +17,42 @@ from raft.errors import SkerryError
 from scheduler.errors import LockBusy, LockLost
 
 WAIT_S = 20.0
-"""Longest that one call waits; the next one goes on in the same place of the line."""
+"""Maximum wait of one acquire request. The next request keeps the queue position."""
 PAUSE_S = 0.5
 RENEWALS = 3
-"""In the time that a session lasts."""
+"""Renewals per TTL."""
 ACQUIRED, RELEASED = 1, 2
-"""Serials of a session that is opened for one lock."""
+"""Request serials within a session that exists for a single lock."""
 
 
 class Call(Protocol):
-    """Asks the cluster until a replica decides."""
+    """Send an API request, retrying until a replica gives a definite response."""
 
     def __call__(
         self, method: str, path: str, body: dict[str, Any], /, *, extra_s: float = 0.0, timeout_s: float | None = None
     ) -> Awaitable[dict[str, Any]]:
-        """The answer; raises SkerryError.  A replica may take `extra_s` on purpose."""
+        """Return the response body, or raise SkerryError. `extra_s` extends the timeout for a long poll."""
         ...
 
 
 class Lock:
-    """A lock that this program holds, or waits for.
+    """A distributed lock.
 
-    As a context manager it holds the lock while the block runs.  When the lock is lost, the block is cancelled at its
-    next ``await``, and `LockLost` is raised.
+    As an async context manager it holds the lock while the block runs. If the lock is lost, the block is cancelled at
+    its next ``await`` and `LockLost` is raised.
 
     Args:
-        call: asks any replica.
-        name: of the lock.
-        ttl_s: how long it outlives this program, if nothing renews it.
-        wait_s: how long to wait in line; None = until it is free, 0 = not at all.
-        client: who this is, for people.
-        now_ns: a clock that counts suspended time too.
+        call: Sends an API request to any replica.
+        name: The name of the lock.
+        ttl_s: How long the lock stays held without a renewal.
+        wait_s: How long to wait for it. None waits forever, and 0 does not wait.
+        client: A description of the holder, for display.
+        now_ns: A clock that keeps counting during suspend.
 
     Attributes:
-        token: fencing token ``GENERATION:INDEX``; both numbers only rise from holder to holder.  Send it along with
-            whatever you do under the lock, and have the receiver refuse lower ones.
-        session: the client session that holds it.
+        token: The fencing token, ``GENERATION:INDEX``, which increases from holder to holder. Send it with every
+            operation done under the lock, and have the receiver reject lower tokens.
+        session: The client session that holds the lock.
     """
 
     def __init__(
@@ -83,18 +80,18 @@ class Lock:
 
     @property
     def left_s(self) -> float:
-        """Seconds for which the lock is surely held, unless it is renewed; 0 when it is lost."""
+        """Seconds for which the lock is guaranteed to be held without another renewal. 0 once it is lost."""
         return max(0.0, (self._until_ns - self._now_ns()) / 1e9)
 
     async def acquire(self) -> None:
-        """Open a session, take the lock or wait for it, and renew it from then on.
+        """Open a session, acquire the lock and keep renewing it in the background.
 
         Raises:
-            LockBusy: it was not free in time.
-            SkerryError: as any call.
+            LockBusy: The lock did not become free in time.
+            SkerryError: A request failed.
         """
         if self._renewing is not None and not self._renewing.done():
-            raise LockBusy(f"the lock {self.name} is held through this very object", hint="make one for each holder")
+            raise LockBusy(f"the lock {self.name} is already held by this object", hint="create one Lock per holder")
         clock = asyncio.get_running_loop().time
         deadline = None if self._wait_s is None else clock() + self._wait_s
         self.token = ""
@@ -102,7 +99,7 @@ class Lock:
             await self._open()
             try:
                 token = await self._taken(None if deadline is None else deadline - clock())
-                while not self.left_s:  # the call took longer than the session lasts by our own reckoning
+                while not self.left_s:  # the request outlasted the TTL by our own clock
                     await self.prolong()
                 self.token = token
             except SkerryError as error:
@@ -116,26 +113,26 @@ class Lock:
                 raise
 
     async def release(self) -> None:
-        """End the session, and so give the lock back; if nobody can be told now, it ends by itself."""
+        """Release the lock by closing its session. If no replica is reachable, the session expires by itself."""
         self.keep_no_longer()
         with suppress(SkerryError):
             await self._call("POST", f"/v1/sessions/{self.session}/close", {}, timeout_s=max(1.0, self.left_s))
         self._until_ns = 0
 
     async def prolong(self) -> None:
-        """Hold it for a whole ttl from now on; done by itself until `keep_no_longer`.  Raises SkerryError."""
+        """Extend the lock by a full TTL. Called in the background until `stop_renewing`. Raises SkerryError."""
         sent_ns = self._now_ns()
         await self._call("POST", f"/v1/sessions/{self.session}/renew", {}, timeout_s=self._ttl_s / RENEWALS)
         self._extend(sent_ns)
 
     def keep_no_longer(self) -> None:
-        """Renew it no more: it lasts for what is left."""
+        """Stop the background renewals. The lock stays held until its TTL runs out."""
         if self._renewing is not None:
             self._renewing.cancel()
             self._renewing = None
 
     async def runs_out(self, margin_s: float) -> None:
-        """Return when the lock is lost, or will be in `margin_s` unless a renewal comes through."""
+        """Wait until the lock is lost or has less than `margin_s` left."""
         while (left_s := self.left_s - margin_s) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
@@ -150,7 +147,7 @@ class Lock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._block is not None, "it was entered"
+        assert self._block is not None, "the context was entered"
         block, self._block = self._block, None
         lost = LockLost(f"the lock {self.name} was lost: no renewal was confirmed in time", hint="acquire it again")
         try:
@@ -160,7 +157,7 @@ class Lock:
         finally:
             await asyncio.shield(self.release())
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _open(self) -> None:
         self._over.clear()
@@ -172,7 +169,7 @@ class Lock:
         self._renewing = asyncio.create_task(self._renew(), name=f"lock {self.name}")
 
     async def _taken(self, wait_s: float | None) -> str:
-        """The token, once the session has the lock."""
+        """Wait until the session holds the lock and return the fencing token."""
         clock = asyncio.get_running_loop().time
         deadline = None if wait_s is None else clock() + max(0.0, wait_s)
         while True:
@@ -184,11 +181,11 @@ class Lock:
                 return str(answer["token"])
             if deadline is not None and clock() >= deadline:
                 raise LockBusy(f"the lock {self.name} was not free within {self._wait_s:g} s", hint="wait longer")
-            if clock() - asked < left_s / 2:  # too many wait at that replica
+            if clock() - asked < left_s / 2:  # the replica has too many waiters and responded at once
                 await asyncio.sleep(PAUSE_S)
 
     async def _renew(self) -> None:
-        """Prolong the session until it is over."""
+        """Renew the session periodically until it ends."""
         while True:
             await asyncio.sleep(self.left_s - self._ttl_s * (1 - 1 / RENEWALS))
             try:
@@ -200,7 +197,7 @@ class Lock:
                     self._reschedule()
                     return
                 if error.code == "client-misused":
-                    return  # nobody can renew it any more
+                    return  # the client is closed, so renewing is impossible
                 await asyncio.sleep(min(PAUSE_S, self._ttl_s / 10))
 
     def _extend(self, sent_ns: int) -> None:
@@ -213,5 +210,5 @@ class Lock:
 
 
 def lock_path(name: str) -> str:
-    """The path of a lock in the HTTP API."""
+    """Return the HTTP API path of a lock."""
     return f"/v1/locks/{quote(name, safe='')}"

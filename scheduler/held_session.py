@@ -1,27 +1,24 @@
-"""One agent's session, as the replica that holds it sees it.
+"""The replica's side of one agent session: its WebSocket and the loops that serve it.
 
-Owns: the loops of one WebSocket after the hello: pushing the desired set, confirming
-heartbeats, committing reports, asking for output.  Must not know: other sessions, HTTP.
-
-Level-triggered: `mark` says that the node's desired set may differ from what was told; the
-pusher then takes a read barrier and tells what is new at that moment.  Whatever cannot be
-confirmed is answered by silence: the agent resends, and after a third of its lease it moves on
-to another replica.
+After the hello, a session pushes desired state, confirms heartbeats, commits status reports and fetches logs. Pushing
+is level-triggered: `mark_dirty` signals a possible change, and the push loop takes a read barrier and sends whatever is
+new. Anything that cannot be confirmed gets no response. The agent resends it, and switches to another replica after a
+third of its lease.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Protocol
 
 from cluster.bell import Bell
+from cluster.log import Logger
 from raft.errors import Overloaded, SkerryError
-from scheduler.commands import AllocationStatus, Command, ReportStatus, StopUnknown
+from scheduler.commands import AllocationStatus, ReportStatus, StopUnknown
 from scheduler.errors import NodeUnreachable
 from scheduler.pace import Pace
-from scheduler.proposals import Applied
-from scheduler.renewals import GRANTED, HELLO_AGAIN, Grant, Renewal
+from scheduler.proposals import Door
+from scheduler.renewals import GRANTED, HELLO_AGAIN, Renewal, Renews
 from scheduler.session import (
     AgentHello,
     Goodbye,
@@ -44,53 +41,21 @@ PROPOSE_S = 5.0
 RETRY_S = 0.2
 STATUSES_MAX = 16
 REPORTS_MAX = 256
-"""Reports in one command."""
+"""Maximum number of status reports per command."""
 LOGS_MAX = 64
-"""Requests for output under way."""
-
-
-class Door(Protocol):
-    """What a session needs of `scheduler.proposals.Proposals`."""
-
-    async def propose(self, command: Command, *, timeout_s: float) -> Applied:
-        """Commit and apply."""
-        ...
-
-    async def barrier(self, *, timeout_s: float) -> int:
-        """A linearizable read point, applied here."""
-        ...
-
-
-class Renews(Protocol):
-    """What a session needs of `scheduler.renewals.Renewals`."""
-
-    async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
-        """(confirmed index, grant)."""
-        ...
-
-
-class Log(Protocol):
-    """The part of a logger that is used."""
-
-    def info(self, event: str, **fields: Any) -> Any:
-        """Say what happened."""
-        ...
-
-    def warning(self, event: str, **fields: Any) -> Any:
-        """Say that something is odd."""
-        ...
+"""Maximum number of concurrent log requests per session."""
 
 
 class HeldSession:
-    """A session that was accepted.
+    """An accepted agent session.
 
     Args:
-        wire: its hello has been read.
-        hello: what the agent said.
-        generation: generation of the cluster, orders `Desired` together with the index.
-        wall_ms: Unix milliseconds, for people.
-        added: addresses of replicas that the agent's configuration cannot name, as they are now.
-        reports: when reports go to the log, for all sessions of this replica.
+        wire: The connection, whose hello has been read.
+        hello: The agent's first message.
+        generation: The cluster generation. With the log index, it orders `Desired` messages.
+        wall_ms: Unix milliseconds, for display only.
+        added: Returns the addresses of the replicas that joined after bootstrap.
+        reports: Throttles status commits across all sessions of this replica.
     """
 
     def __init__(
@@ -101,7 +66,7 @@ class HeldSession:
         generation: int,
         state: State,
         door: Door,
-        log: Log,
+        log: Logger,
         wall_ms: Callable[[], int],
         wait_applied: Callable[..., Awaitable[None]],
         renewals: Renews,
@@ -131,11 +96,11 @@ class HeldSession:
         self._requests = 0
 
     def mark(self) -> None:
-        """The node's desired set may have changed."""
+        """Signal that the node's desired state may have changed."""
         self._marked.ring()
 
     async def serve(self) -> str:
-        """Run the session until it ends; returns why."""
+        """Run the session until it ends and return the reason."""
         async with asyncio.TaskGroup() as group:
             loops = [group.create_task(loop()) for loop in (self._push, self._confirm, self._commit)]
             try:
@@ -148,18 +113,18 @@ class HeldSession:
                         future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
 
     async def end(self, why: str) -> None:
-        """Say goodbye and close; `serve` then returns."""
+        """Send `Goodbye` and close the connection, which makes `serve` return."""
         await self._wire.goodbye(why)
 
     async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
-        """Ask the agent for output.
+        """Request an allocation's logs from the agent.
 
         Raises:
-            NodeUnreachable: no answer in time, or the session ended.
-            Overloaded: too many requests are under way.
+            NodeUnreachable: The agent did not respond in time, or the session ended.
+            Overloaded: Too many requests are pending.
         """
         if len(self._asked) >= LOGS_MAX:
-            raise Overloaded(f"{LOGS_MAX} requests for output of {self.node} wait already", hint="ask again later")
+            raise Overloaded(f"node {self.node} already has {LOGS_MAX} pending log requests", hint="retry later")
         self._requests += 1
         number = self._requests
         future: asyncio.Future[LogsReply] = asyncio.get_running_loop().create_future()
@@ -178,7 +143,7 @@ class HeldSession:
     # --- frames -------------------------------------------------------------------------------
 
     async def _read(self) -> str:
-        """Take messages in until the session ends; returns why."""
+        """Receive messages until the session ends and return the reason."""
         try:
             async with asyncio.timeout(IDLE_S) as idle:
                 while (body := await self._wire.receive()) is not None:
@@ -189,7 +154,7 @@ class HeldSession:
             await self._wire.close("idle")
             return "idle"
         except BadFrame as error:
-            self._log.warning("an agent sent a frame that cannot be read", node=self.node, why=str(error))
+            self._log.warning("an agent sent a malformed frame", node=self.node, why=str(error))
             await self._wire.refuse(
                 "bad-frame", f"a frame cannot be read: {error}", "upgrade the replicas before the agents"
             )
@@ -197,14 +162,14 @@ class HeldSession:
         return "closed"
 
     def _received(self, body: SessionMessage) -> str | None:
-        """Take one message in; a reason when it ends the session."""
+        """Handle one message. Returns a reason if it ends the session."""
         match body:
             case Heartbeat():
                 self._heartbeat = body.number
                 self.usage, self.node_usage = body.usage, body.node_usage
                 self._beaten.ring()
             case Status():
-                if not self._statuses.full():  # else the agent resends it
+                if not self._statuses.full():  # otherwise the agent resends it
                     self._statuses.put_nowait(body)
             case LogsReply():
                 future = self._asked.get(body.id)
@@ -219,11 +184,11 @@ class HeldSession:
     # --- desired set --------------------------------------------------------------------------
 
     async def _push(self) -> None:
-        """Tell what has changed of the desired set, after a read barrier."""
+        """Send changes of the desired state, each after a read barrier."""
         while True:
             await self._marked.wait()
             if not (self._is_ours() and self._told.is_news()):
-                continue  # as things stand here; whatever is applied later marks again
+                continue  # any entry applied later marks the session dirty again
             try:
                 await self._door.barrier(timeout_s=BARRIER_S)
             except SkerryError:
@@ -240,12 +205,12 @@ class HeldSession:
                 return
 
     def _is_ours(self) -> bool:
-        """Whether the node is still this agent's; if not, its next renewal is told so."""
+        """Return whether this agent is still the node's registered incarnation and the node is not lost."""
         known = self._state.registration(self.node)
         return known is not None and known.incarnation == self.hello.incarnation and not known.lost_index
 
     async def _confirm(self) -> None:
-        """Confirm the newest renewal by a quorum round that the leader began after it got it."""
+        """Forward the latest heartbeat to the leader as a lease renewal, and confirm it to the agent."""
         told: tuple[str, ...] = ()
         while True:
             await self._beaten.wait()
@@ -256,7 +221,7 @@ class HeldSession:
             except (SkerryError, TimeoutError):
                 continue
             if grant.code in HELLO_AGAIN:
-                await self._wire.refuse(grant.code, "the node has to register again", "say hello again")
+                await self._wire.refuse(grant.code, "the node has to register again", "open a new session")
                 return
             if grant.code != GRANTED:
                 continue
@@ -270,7 +235,7 @@ class HeldSession:
     # --- reports --------------------------------------------------------------------------------
 
     async def _commit(self) -> None:
-        """Commit reports in order, and acknowledge them at an applied index."""
+        """Commit status reports in order and acknowledge each with its applied index."""
         while True:
             status = await self._statuses.get()
             try:
@@ -281,7 +246,7 @@ class HeldSession:
                 if not index:
                     index = await self._door.barrier(timeout_s=BARRIER_S)
             except StaleIncarnation as error:
-                await self._wire.refuse("stale-incarnation", str(error), "say hello again")
+                await self._wire.refuse("stale-incarnation", str(error), "open a new session")
                 return
             except SkerryError as error:
                 self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
@@ -307,14 +272,14 @@ class HeldSession:
         return index
 
     async def _answer_unknown(self, pairs: Sequence[tuple[str, int]]) -> int:
-        """Commit stop records for what runs there and shall not; what shall run is pushed again."""
+        """Commit stop records for unknown workloads on the node, and resend the full desired state."""
         if not pairs:
             return 0
         assignments, stops = self._state.desired_for(self.node)
         known = {(item.allocation, item.epoch) for item in assignments}
         known.update((item.allocation, item.epoch) for item in stops)
         strangers = tuple(pair for pair in pairs if pair not in known)
-        self._told.forget()  # say it again even if it is what was said
+        self._told.forget()  # resend even if nothing changed
         self.mark()
         if not strangers:
             return 0
@@ -325,7 +290,7 @@ class HeldSession:
 
 
 class StaleIncarnation(SkerryError):
-    """The node registered with another sandboxer meanwhile."""
+    """The node has registered with another sandboxer incarnation in the meantime."""
 
     code = "stale-incarnation"
     retryable = True

@@ -1,11 +1,7 @@
-"""Sending agents to the replica that owns their node.
+"""Redirect agents to the replica that owns their node's shard.
 
-Owns: when a session held elsewhere is ended in favour of the owner, and how many at a time.
-Must not know: what is said in a session, or how an agent finds the owner.
-
-Preference only: any replica serves any node.  A session is sent on once it has lasted `SETTLED_S`, while the
-owner is linked with this replica both ways.  An agent that comes back here all the same cannot reach its owner; it
-is asked again after twice the time, so a one-way cut costs it little.
+This is only a preference: any replica can serve any node. A session is redirected after `SETTLED_S`, provided that the
+owner is reachable. An agent that comes back probably cannot reach its owner, so the delay doubles each time.
 """
 
 from __future__ import annotations
@@ -20,37 +16,37 @@ LOOK_S = 1.0
 SETTLED_S = 10.0
 SETTLED_S_MAX = 640.0
 MOVES_MAX = 50
-"""Agents sent on at one look: an arc of thousands moves within minutes, not at once."""
+"""Maximum number of redirects per poll, so that a large shard moves gradually."""
 APART_S = LOOK_S / MOVES_MAX
-"""Between two of them: each is told all that its node shall run, which holds the owner's loop a while."""
+"""Delay between two redirects. Each makes the owner send a node's full desired state."""
 
 
 class Held(Protocol):
-    """A session that this replica holds."""
+    """An agent session on this replica."""
 
     async def end(self, why: str) -> None:
-        """Say goodbye and close."""
+        """Send `Goodbye` and close."""
         ...
 
 
 class Patience:
-    """Which sessions to send on now (pure)."""
+    """Decide which sessions to redirect, with exponential backoff per node. Does no I/O."""
 
     def __init__(self) -> None:
         self._since: dict[str, tuple[object, float]] = {}
-        """Node to (session, seconds when first seen)."""
+        """Node to (session, time first seen in seconds)."""
         self._told: dict[str, tuple[str, int]] = {}
-        """Node to (owner it was sent to, how often)."""
+        """Node to (owner it was redirected to, number of redirects)."""
 
     def due(
         self, held: Mapping[str, object], owner_of: Callable[[str], str | None], targets: Sequence[str], now_s: float
     ) -> list[tuple[str, str]]:
-        """(node, owner) of sessions that have waited long enough, at most `MOVES_MAX`.
+        """Return up to `REDIRECTS_MAX` (node, owner) pairs that are due for a redirect.
 
         Args:
-            held: sessions held here, by node.
-            owner_of: a node's owner.
-            targets: the other replicas that can be recommended now.
+            sessions: This replica's sessions, by node.
+            owner_of: Returns the owner of a node.
+            targets: The peers that are reachable now.
         """
         self._forget(held)
         found: list[tuple[str, str]] = []
@@ -75,13 +71,13 @@ class Patience:
 
 
 class Homing:
-    """The loop of one replica.
+    """Periodically redirect this replica's sessions to their owners.
 
     Args:
-        held: sessions held here, by node.
-        owner_of: a node's owner, as committed.
-        targets: the other replicas that are linked both ways.
-        now_s: monotonic seconds.
+        sessions: Returns this replica's sessions, by node.
+        owner_of: Returns the committed owner of a node.
+        targets: Returns the peers with healthy links in both directions.
+        now_s: Monotonic seconds.
     """
 
     def __init__(
@@ -99,7 +95,7 @@ class Homing:
         self._patience = Patience()
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Redirect sessions until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             held = dict(self._held())

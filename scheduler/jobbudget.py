@@ -1,11 +1,3 @@
-"""The part of a job file that says how many allocations have to stay while others are stopped for something else.
-
-Owns: what a disruption budget comes to for the job's size.
-Must not know: who is available (`scheduler.state.budgets`).
-
-Percentages are of the replicas and round up, as in a PodDisruptionBudget of Kubernetes.
-"""
-
 from __future__ import annotations
 
 from scheduler.errors import JobFileError
@@ -13,10 +5,12 @@ from scheduler.jobspec import JobSpec
 
 
 def resolve_budget(spec: JobSpec) -> int:
-    """How many allocations have to stay available; 0 without a budget.
+    """Return how many allocations must stay available, or 0 without a disruption budget.
+
+    Percentages refer to the replica count and round up, as in a Kubernetes PodDisruptionBudget.
 
     Raises:
-        JobFileError: the budget says both or none of its two fields.
+        JobFileError: The budget sets both or neither of its fields.
     """
     budget = spec.disruption_budget
     if budget is None:
@@ -26,7 +20,7 @@ def resolve_budget(spec: JobSpec) -> int:
         said = "neither minAvailable nor" if least is None else "both minAvailable and"
         raise JobFileError(
             f"disruptionBudget has {said} maxUnavailable",
-            hint="say one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
+            hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
         )  # fmt: skip
     if least is not None:
         return _amount(least, spec.replicas)

@@ -1,19 +1,15 @@
-"""Job files: checked field by field, then resolved to what the log carries.
-
-Owns: the rules beyond the schema of `scheduler.jobspec.JobSpec`, the defaults, and saying what
-is wrong where.  Must not know: nodes, or whether the job would fit anywhere.
+"""Load a job file: validate it, apply defaults and resolve it to the `ResolvedJob` that the log carries.
 
 Defaults:
-  requests           each resource: the limit, if there is one; else cpu 100m, memory 64Mi, pids 64
-  limits             cpu, memory: none; pids: 512, or the request if that is more
+  requests           the limit, if set; else cpu 100m, memory 64Mi, pids 64
+  limits             cpu, memory: none; pids: 512, or the request if that is higher
   restartPolicy      service: Always; batch: OnFailure
   backoffLimit       service: none; batch: 6 failed attempts per allocation
   namespace, pool    default
-  strategy           service: RollingUpdate (`scheduler.jobupdate`); batch: none
-  schedule           none: it runs once; timeZone UTC, concurrencyPolicy Forbid (`scheduler.timetable`)
-  network            bridge where the node has one, else host; bridge if a containerPort differs from its hostPort;
-                     host if a port is of UDP
-A service may set a backoffLimit too; with restartPolicy Never it would mean nothing and is refused.
+  strategy           service: RollingUpdate, 25% at a time, ready after 5 s, stalled after 10 min; batch: none
+  schedule           none (run once); timeZone UTC; concurrencyPolicy Forbid
+  network            bridge if the node has one, else host; bridge if a containerPort differs from its hostPort;
+                     host if a port uses UDP
 """
 
 from __future__ import annotations
@@ -25,6 +21,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
+from cluster.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobbudget import resolve_budget
 from scheduler.jobhints import ALIASES, HINTS, explained
@@ -47,7 +44,6 @@ from scheduler.model import (
 )
 from scheduler.timetable import resolve_timetable
 from scheduler.units import (
-    UnitError,
     format_cpu,
     format_memory,
     parse_cpu_millicores,
@@ -62,52 +58,52 @@ DEFAULT_PIDS: Final = 64
 DEFAULT_PIDS_LIMIT: Final = 512
 DEFAULT_BACKOFF_LIMIT: Final = {"service": -1, "batch": 6}
 TEXT_BYTES_MAX: Final = 128 << 10
-"""Command and environment together; the kernel's own bound for one argument is of this size."""
+"""Limit on command and environment together. It equals the kernel's limit for a single argument."""
 
 _RESOURCE: Final = re.compile(RESOURCE_PATTERN)
 _SHOWN: Final = 60
-"""So much of a name or value that is wrong is repeated."""
+"""Maximum number of characters of an invalid name or value to quote in an error."""
 _ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 
 
 def parse_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> JobSpec:
-    """A job file's text, checked.
+    """Parse a job file and validate it against the schema.
 
     Args:
-        text: the file.
-        name: its name; the ending (.toml, .yaml, .yml, .json) tells the format.
-        format: ``toml``, ``yaml`` or ``json``, instead of the ending.  With neither, the text itself tells.
+        text: The file's contents.
+        name: The file name. Its extension (.toml, .yaml, .yml, .json) selects the format.
+        format: ``toml``, ``yaml`` or ``json``, overriding the extension. With neither, the format is detected.
 
     Raises:
-        JobFileError: what is wrong, with ``details["field"]``.
+        JobFileError: The file is invalid. ``details["field"]`` names the field.
     """
     return _spec(parse_text(text, name=name, format=format))
 
 
 def job_from_object(value: object) -> JobSpec:
-    """The same for a job that arrived as JSON in an API call."""
+    """Like `parse_job`, for a job that arrived as JSON in an API request."""
     if not isinstance(value, Mapping):
         raise JobFileError("a job is an object with fields", hint='begin with {"name": "my-job"}', field="")
-    spec = _spec(value)  # first: it refuses what is too much, and quickly
+    spec = _spec(value)  # first, because it rejects oversized input quickly
     check_plain(value)
     return spec
 
 
 def load_job(text: str | bytes, *, name: str | None = None, format: str | None = None) -> ResolvedJob:
-    """`parse_job`, then `resolve`."""
+    """Parse and resolve a job file."""
     return resolve(parse_job(text, name=name, format=format))
 
 
 def resolve_object(value: object) -> ResolvedJob:
-    """`job_from_object`, then `resolve`."""
+    """Validate and resolve a job given as decoded JSON."""
     return resolve(job_from_object(value))
 
 
 def resolve(spec: JobSpec) -> ResolvedJob:
-    """Work out units and defaults.
+    """Convert units, apply defaults and check the rules that span several fields.
 
     Raises:
-        JobFileError: a rule that spans fields is broken.
+        JobFileError: A rule is violated.
     """
     _check_command(spec)
     _check_environment(spec)
@@ -131,7 +127,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         network=network(spec),
         container_ports=container_ports(spec),
         protocols=protocols(spec),
-        run_s_max=spec.active_deadline_seconds or 0,
+        active_deadline_s=spec.active_deadline_seconds or 0,
     )
     backoff = DEFAULT_BACKOFF_LIMIT[spec.kind] if spec.backoff_limit is None else spec.backoff_limit
     job = ResolvedJob(
@@ -184,9 +180,9 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _named_apart(requests: Mapping[str, Any]) -> dict[str, Any]:
-    """Requests with those of named resources, such as ``example.com/fpga``, in a field of their own.
+    """Move extended resources, such as ``example.com/fpga``, into their own field of the requests.
 
-    A `JobSpec` that a caller read and sends has them there already.
+    A serialised `JobSpec` already has them there.
     """
     read = requests.get("/")
     if isinstance(read, Mapping):
@@ -194,23 +190,23 @@ def _named_apart(requests: Mapping[str, Any]) -> dict[str, Any]:
     names = [name for name in requests if "/" in name and name not in ALIASES]
     if len(names) > EXTENDED_MAX:
         raise JobFileError(
-            f"resources.requests has {len(names)} named resources, more than {EXTENDED_MAX}",
-            hint="let the nodes announce what belongs together under one name", field="resources.requests",
+            f"resources.requests has {len(names)} extended resources, more than {EXTENDED_MAX}",
+            hint="advertise related resources under one name", field="resources.requests",
         )  # fmt: skip
     named, apart = {}, dict(requests)
     for name in names:
         field, amount = f"resources.requests.{name[:_SHOWN]}", apart.pop(name)
         if _RESOURCE.fullmatch(name) is None or "kubernetes.io/" in name:
             raise JobFileError(
-                f"{field}: that is no name of a resource",
-                hint="write a domain and a name, as its nodes announce it, such as example.com/fpga", field=field,
+                f"{field}: invalid resource name",
+                hint="write a domain and a name, as the nodes advertise it, such as example.com/fpga", field=field,
             )  # fmt: skip
         if isinstance(amount, str) and amount.isascii() and amount.isdigit() and len(amount) <= _SHOWN:
             amount = int(amount)
         if type(amount) is not int or not 1 <= amount <= UNITS_MAX:
             raise JobFileError(
-                f"{field}: {str(amount)[:_SHOWN]!r} is no whole number from 1 to {UNITS_MAX}",
-                hint="a named resource is booked in whole units; leave out what is not needed", field=field,
+                f"{field}: {str(amount)[:_SHOWN]!r} is not a whole number from 1 to {UNITS_MAX}",
+                hint="extended resources are requested in whole units; omit those you do not need", field=field,
             )  # fmt: skip
         named[name] = amount
     return {**apart, "/": named} if named else apart
@@ -242,7 +238,7 @@ def _check_environment(spec: JobSpec) -> None:
     for name in spec.env:
         if _ENV_NAME.fullmatch(name) is None or len(name) > ENV_NAME_MAX:
             raise JobFileError(
-                f"env.{name[:60]} is no name of an environment variable",
+                f"env.{name[:60]} is not a valid environment variable name",
                 hint="use letters, digits and underscores, not beginning with a digit",
                 field=f"env.{name[:60]}",
             )
@@ -254,7 +250,7 @@ def _check_environment(spec: JobSpec) -> None:
 
 
 def _amounts(resources: Resources) -> tuple[Limits, tuple[int, int, int]]:
-    """(limits, requests); requests in the order cpu, memory, pids."""
+    """Return (limits, requests), with the requests in the order cpu, memory, pids."""
     asked, bound = resources.requests, resources.limits
     limit_cpu = _cpu(bound.cpu, "limits")
     limit_memory = _memory(bound.memory, "limits")
@@ -272,12 +268,12 @@ def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
     for position, toleration in enumerate(tolerations):
         if toleration.operator == "Exists" and toleration.value:
             raise JobFileError(
-                f"tolerations[{position}].value: Exists takes every value",
+                f"tolerations[{position}].value: Exists matches every value",
                 hint="leave the value out, or use operator Equal", field=f"tolerations[{position}].value",
             )  # fmt: skip
         if toleration.seconds is not UNSET and toleration.effect != "NoExecute":
             raise JobFileError(
-                f"tolerations[{position}].tolerationSeconds: no other taint than one with NoExecute ends what runs",
+                f"tolerations[{position}].tolerationSeconds: only NoExecute taints evict running workloads",
                 hint="write effect: NoExecute, or leave tolerationSeconds out",
                 field=f"tolerations[{position}].tolerationSeconds",
             )

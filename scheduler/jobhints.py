@@ -1,8 +1,3 @@
-"""What to do about a job file that is wrong: hints for fields, other tools' names for them, and the nearest known one.
-
-Owns: turning a validation message into field, message and hint.  Must not know: defaults, or rules that span fields.
-"""
-
 from __future__ import annotations
 
 import difflib
@@ -46,9 +41,9 @@ _UNKNOWN: Final = re.compile(r"Object contains unknown field `([^`]*)`")
 _MISSING: Final = re.compile(r"Object missing required field `([^`]*)`")
 
 HINTS: Final = {
-    "name": "add a name of small letters, digits and hyphens, such as: name: my-job",
-    "namespaces": "write a list of names of small letters, digits and hyphens",
-    "namespace": "use small letters, digits and hyphens, 63 at most",
+    "name": "add a name of lowercase letters, digits and hyphens, such as: name: my-job",
+    "namespaces": "write a list of names of lowercase letters, digits and hyphens",
+    "namespace": "use lowercase letters, digits and hyphens, 63 at most",
     "pool": "name a pool of nodes (`skerry pool ls`), or use all",
     "kind": "use service (runs until stopped) or batch (runs until it has finished)",
     "command": 'add the program and its arguments as a list, such as: command: ["/bin/sleep", "60"]',
@@ -66,7 +61,7 @@ HINTS: Final = {
     "restartPolicy": "use Always, OnFailure or Never",
     "backoffLimit": "use a whole number from 0 to 1000",
     "terminationGracePeriodSeconds": "use whole seconds from 0 to 3600",
-    "activeDeadlineSeconds": "use whole seconds from 1 to 31536000, or leave it out for no bound",
+    "activeDeadlineSeconds": "use whole seconds from 1 to 31536000, or omit it for no limit",
     "on_disconnect": "use keep or stop",
     "priority": "use a whole number from -1000000000 to 1000000000; higher is placed first",
     "preemptionPolicy": "use PreemptLowerPriority or Never",
@@ -82,7 +77,7 @@ HINTS: Final = {
     "matchExpressions": "write a list such as: [{key: disk, operator: In, values: [ssd]}]",
     "values": 'write a list of label values, such as: values: ["ssd", "nvme"]',
     "weight": "use a whole number from 1 to 100",
-    "topologyKey": "name the node label that tells domains apart, such as zone",
+    "topologyKey": "name the node label that identifies the domain, such as zone",
     "topologySpreadConstraints": "write a list: [{topologyKey: zone, labelSelector: {matchLabels: {app: web}}}]",
     "labelSelector": "write matchLabels or matchExpressions, such as: labelSelector: {matchLabels: {app: web}}",
     "maxSkew": "use a whole number from 1 to 1000000",
@@ -96,7 +91,7 @@ HINTS: Final = {
     "rollingUpdate": "write rollingUpdate: {maxUnavailable: 1}",
     "maxUnavailable": "use a whole number, or a percentage such as 25%",
     "minAvailable": "use a whole number, or a percentage such as 75%",
-    "disruptionBudget": "write what has to stay, such as: disruptionBudget: {minAvailable: 2}",
+    "disruptionBudget": "write how many must stay available, such as: disruptionBudget: {minAvailable: 2}",
     "canary": "use the number of allocations that are replaced first, then wait for `skerry job promote`",
     "auto_rollback": "use true or false",
     "minReadySeconds": "use whole seconds from 0 to 3600",
@@ -104,7 +99,7 @@ HINTS: Final = {
     "schedule": FORM,
     "timeZone": "name a zone of the tz database, such as Europe/Zurich; UTC is the default",
     "schedulerName": "name a profile, such as binpack; `skerry scheduler show` lists them",
-    "concurrencyPolicy": "use Forbid (the default: a run is left out while the last one goes on) or Replace",
+    "concurrencyPolicy": "use Forbid (the default: skip a run while the previous one is active) or Replace",
 }
 
 _OF_ONE_JOB: Final = "all allocations of a job have its labels, whatever their revision: write them into labelSelector"
@@ -121,25 +116,25 @@ ALIASES: Final = {
     "node_pool": "it is called pool",
     "nodeName": 'use nodeSelector: {"skerry/node": "a1"}',
     "timeout": "it is called activeDeadlineSeconds",
-    "maxSurge": "an allocation's place is free only when it has ended, so there is no surge: use maxUnavailable",
+    "maxSurge": "an allocation is replaced only after it has exited, so there is no surge: use maxUnavailable",
     "update": "it is called strategy",
     "updateStrategy": "it is called strategy",
     "podDisruptionBudget": "it is called disruptionBudget",
     "autoRollback": "it is called auto_rollback",
     "cron": "it is called schedule",
-    "successfulJobsHistoryLimit": "each allocation keeps its newest attempt; there are no jobs of single runs",
-    "startingDeadlineSeconds": "a run that was missed is made up for once, as soon as the cluster can",
+    "successfulJobsHistoryLimit": "each allocation keeps its newest attempt; runs do not create separate jobs",
+    "startingDeadlineSeconds": "a missed run is started once, as soon as possible",
     "nvidia.com/gpu": "it is called gpu, under requests",
-    "gpu": "GPUs are booked, not limited: write gpu under resources.requests",
-    "ephemeral-storage": "storage is booked, not limited: write it under resources.requests",
+    "gpu": "GPUs can only be requested, not limited: write gpu under resources.requests",
+    "ephemeral-storage": "storage can only be requested, not limited: write it under resources.requests",
     "storage": "it is called ephemeral-storage, under resources.requests",
     "initContainers": "an allocation runs one program: prepare in its command, and request what its largest step needs",
     "overhead": "an allocation runs one program, without a sandbox of its own to pay for: add it to requests",
     "containers": "an allocation runs one program: write command, env, resources and ports in the job itself",
-    "template": "there is no template: its fields stand in the job itself",
-    "spec": "its fields stand in the job itself",
-    "completions": "each replica of a batch runs to its end once: it is called replicas",
-    "parallelism": "all replicas run at once, as far as there is room",
+    "template": "there is no template: put its fields in the job itself",
+    "spec": "put its fields in the job itself",
+    "completions": "each replica of a batch runs to completion once: it is called replicas",
+    "parallelism": "all replicas run at once, as far as capacity allows",
     "matchLabelKeys": _OF_ONE_JOB,
     "mismatchLabelKeys": _OF_ONE_JOB,
 }
@@ -178,18 +173,18 @@ _FIELDS_BY_LAST: Final = {
     f"podAntiAffinity.{REQUIRED}": _fields(NeighbourTerm),
     f"podAntiAffinity.{PREFERRED}": _fields(WeightedNeighbourTerm),
 }
-"""By the last part of their path, or the last two where that alone does not tell."""
+"""The known fields of each object, keyed by the last segment of its path, or the last two if that is ambiguous."""
 
 
 def explained(message: str, value: object) -> JobFileError:
-    """Turn a validation message into field, message and hint."""
+    """Convert a msgspec validation message to an error with field path and hint."""
     where = _PATH.search(message)
     text = message[: where.start()] if where else message
     path = where.group(1).lstrip(".") if where else ""
     if unknown := _UNKNOWN.match(text):
         field = unknown.group(1)
         full = f"{path}.{field}" if path else field
-        return JobFileError(f"{full} is no field of a job", hint=_nearest(field, path), field=full)
+        return JobFileError(f"{full} is not a job field", hint=_nearest(field, path), field=full)
     if missing := _MISSING.match(text):
         field = missing.group(1)
         full = f"{path}.{field}" if path else field
@@ -208,7 +203,7 @@ def _nearest(field: str, path: str) -> str:
     known = _FIELDS_BY_LAST.get(_last(path), []) or _FIELDS_BY_LAST.get(_last(path, 2), [])
     folded = {name.lower().replace("_", ""): name for name in known}
     if "/" in field and _last(path) == "limits":
-        return "named resources are booked, not limited: write it under resources.requests"
+        return "extended resources can only be requested, not limited: write it under resources.requests"
     if field in ALIASES:
         return ALIASES[field]
     close = difflib.get_close_matches(field.lower().replace("_", "")[:64], list(folded), n=1, cutoff=0.6)
@@ -217,7 +212,7 @@ def _nearest(field: str, path: str) -> str:
     elsewhere = [owner for owner, names in _FIELDS_BY_LAST.items() if field in names]
     if elsewhere:
         return f"{field} belongs " + (f"under {elsewhere[0]}" if elsewhere[0] else "to the job itself")
-    named = ", and named resources such as example.com/fpga" if _last(path) == "requests" else ""
+    named = ", and extended resources such as example.com/fpga" if _last(path) == "requests" else ""
     return f"known fields here: {', '.join(known)}{named}"
 
 
@@ -232,7 +227,7 @@ def _hint(path: str) -> str:
 
 
 def _located(path: str, value: object) -> str:
-    """Name the key that ``[...]`` of a mapping stands for, where one value is no good text."""
+    """Replace msgspec's ``[...]`` in a path with the key of the invalid mapping value."""
     owner = path[: -len("[...]")]
     mapping = value.get(owner) if isinstance(value, Mapping) else None
     if isinstance(mapping, Mapping):

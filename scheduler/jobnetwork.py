@@ -1,8 +1,3 @@
-"""The network of a job: whether its ports fit together, and with the way its allocations are reached.
-
-Owns: those rules, and what is left to the defaults.  Must not know: how a node publishes a port.
-"""
-
 from __future__ import annotations
 
 from scheduler.errors import JobFileError
@@ -10,39 +5,39 @@ from scheduler.jobspec import JobSpec, Port
 
 
 def check_network(spec: JobSpec) -> None:
-    """Raise JobFileError where ports collide, or the network cannot have them."""
+    """Raise JobFileError if ports collide or do not suit the network mode."""
     _check_ports(spec.ports)
     if spec.network == "none" and spec.ports:
         raise JobFileError(
-            "a job with network none can be reached at no port", hint="leave the ports out, or use network bridge",
+            "a job with network none cannot have ports", hint="leave the ports out, or use network bridge",
             field="ports",
         )  # fmt: skip
     for position, port in enumerate(spec.ports):
         if port.protocol == "UDP" and network(spec) != "host":
             raise JobFileError(
-                f"ports[{position}].protocol: a bridge publishes ports of TCP alone",
+                f"ports[{position}].protocol: a bridge network publishes only TCP ports",
                 hint="use network host, and leave containerPort out", field=f"ports[{position}].protocol",
             )  # fmt: skip
         if spec.network == "host" and _container_port(port) != port.host_port:
             raise JobFileError(
-                f"ports[{position}].containerPort: a job with network host listens at hostPort itself",
+                f"ports[{position}].containerPort: a job with network host listens directly on hostPort",
                 hint="leave containerPort out, or use network bridge",
                 field=f"ports[{position}].containerPort",
             )
 
 
 def network(spec: JobSpec) -> str:
-    """The one that the job names or needs; "" leaves it to the node."""
+    """Return the network mode that the job sets or needs. "" leaves the choice to the node."""
     return spec.network or ("bridge" if _translates(spec) else "host" if _listens_to_udp(spec) else "")
 
 
 def container_ports(spec: JobSpec) -> tuple[int, ...]:
-    """Where its ports are inside; none when each is the same as outside."""
+    """Return the container ports, or () if each equals its host port."""
     return tuple(map(_container_port, spec.ports)) if _translates(spec) else ()
 
 
 def protocols(spec: JobSpec) -> tuple[str, ...]:
-    """Of its ports; none when all are TCP."""
+    """Return the protocol of each port, or () if all are TCP."""
     return tuple(port.protocol for port in spec.ports) if _listens_to_udp(spec) else ()
 
 

@@ -1,7 +1,4 @@
-"""A job file's labels, affinity and spreading: checked, and resolved to `model.Rules`.
-
-Owns: the rules beyond the schema of these fields.  Must not know: nodes, or whether anything would fit.
-"""
+"""Validate a job's labels, affinity and topology spread constraints, and resolve them to `PlacementRules`."""
 
 from __future__ import annotations
 
@@ -34,10 +31,10 @@ _HARD: Final = "DoNotSchedule"
 
 
 def resolve_rules(spec: JobSpec) -> Rules:
-    """What the job asks of nodes and neighbours.
+    """Validate and normalise the job's placement rules.
 
     Raises:
-        JobFileError: one of these fields means nothing.
+        JobFileError: A rule is invalid or can never be met.
     """
     _check_labels(spec)
     asked = spec.affinity or Affinity()
@@ -48,7 +45,7 @@ def resolve_rules(spec: JobSpec) -> Rules:
     for field, neighbour in (*_neighbour_terms("podAffinity", near), *_neighbour_terms("podAntiAffinity", apart)):
         if neighbour.label_selector is None:
             raise JobFileError(
-                f"{field}.labelSelector is missing, which means no workload at all",
+                f"{field}.labelSelector is missing, so the term matches no workload",
                 hint="name labels, such as labelSelector: {matchLabels: {app: db}}; {} means every workload",
                 field=f"{field}.labelSelector",
             )
@@ -72,19 +69,19 @@ def resolve_rules(spec: JobSpec) -> Rules:
 
 
 def _check_possible(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
-    """Refuse what no node, however labelled, could ever satisfy."""
+    """Reject rules that no node could satisfy, whatever its labels."""
     always = [Requirement(key, "In", (value,)) for key, value in spec.node_selector.items()]
     always += [Requirement(each.topology_key, "Exists") for each in near.required]
     always += [Requirement(each.topology_key, "Exists") for each in spec.spread if each.when_unsatisfiable == _HARD]
     terms = nodes.required.node_selector_terms if nodes.required else ()
     unmet = [never_met((*term.match_expressions, *always)) or never_met(term.match_fields) for term in terms]
-    if terms and all(unmet):  # one of them is enough
+    if terms and all(unmet):  # the terms are ORed, so one satisfiable term is enough
         _refuse_contradiction(f"affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0]", unmet[0])
     for number, neighbour in enumerate(near.required):
         if neighbour in apart.required:
             raise JobFileError(
-                f"affinity.podAffinity.{REQUIRED}[{number}] is asked for in podAntiAffinity too",
-                hint="work cannot be near and apart at once: leave one of the two out",
+                f"affinity.podAffinity.{REQUIRED}[{number}] also appears in podAntiAffinity",
+                hint="a term cannot be both affinity and anti-affinity: leave one of the two out",
                 field=f"affinity.podAffinity.{REQUIRED}[{number}]",
             )
 
@@ -93,7 +90,7 @@ def _refuse_contradiction(field: str, key: str) -> None:
     if key:
         asked_of = key if key == NODE_NAME else f"label {key}"
         raise JobFileError(
-            f"{field}: nothing can meet all that is asked of {asked_of}",
+            f"{field}: the requirements on {asked_of} contradict each other",
             hint="nodeSelector, topologyKey and all expressions of a term have to hold together: leave one out",
             field=field,
         )
@@ -103,7 +100,7 @@ def _check_labels(spec: JobSpec) -> None:
     for key in spec.labels:
         if key.startswith(RESERVED):
             raise JobFileError(
-                f"labels.{key}: labels that begin with {RESERVED} are Skerry's own",
+                f"labels.{key}: labels that begin with {RESERVED} are reserved",
                 hint="use a key of your own, such as app; every workload has skerry/job, its job's name",
                 field=f"labels.{key}",
             )
@@ -127,7 +124,7 @@ def _neighbour_terms(kind: str, asked: WorkloadAffinity) -> Iterator[tuple[str, 
 def _check_node_term(field: str, term: NodeTerm) -> None:
     if not term.match_expressions and not term.match_fields:
         raise JobFileError(
-            f"{field} is empty, and an empty term is no node at all",
+            f"{field} is empty, and an empty term matches no node",
             hint="write matchExpressions, or leave the term out",
             field=field,
         )
@@ -137,7 +134,7 @@ def _check_node_term(field: str, term: NodeTerm) -> None:
         named = requirement.key == NODE_NAME and requirement.operator in ("In", "NotIn")
         if not named or len(requirement.values) != 1:
             raise JobFileError(
-                f"{field}.matchFields[{number}]: a node's one field is {NODE_NAME}, which is In or NotIn one value",
+                f"{field}.matchFields[{number}]: only {NODE_NAME} is supported, with In or NotIn and one value",
                 hint=f'write {{key: {NODE_NAME}, operator: In, values: ["a1"]}}',
                 field=f"{field}.matchFields[{number}]",
             )
@@ -161,7 +158,7 @@ def _check_namespaces(field: str, selector: LabelSelector | None) -> None:
         if requirement.key != NAMESPACE_NAME:
             raise JobFileError(
                 f"{field}: no namespace has the label {requirement.key}",
-                hint=f"their one label is {NAMESPACE_NAME}; or name them, such as namespaces: [prod]",
+                hint=f"namespaces only have the label {NAMESPACE_NAME}; or list them, such as namespaces: [prod]",
                 field=field,
             )
 
@@ -170,7 +167,7 @@ def _check_requirement(field: str, requirement: Requirement, *, of_nodes: bool =
     operator, values = requirement.operator, requirement.values
     if operator in ("Gt", "Lt") and not of_nodes:
         raise JobFileError(
-            f"{field}.operator: {operator} is for labels of nodes",
+            f"{field}.operator: {operator} applies only to node labels",
             hint="use In, NotIn, Exists or DoesNotExist",
             field=f"{field}.operator",
         )

@@ -1,8 +1,6 @@
-"""The job file's schema.
+"""The job file schema: fields, limits and defaults as users write them.
 
-Owns: fields, their limits and defaults, as users write them.  Field names are Kubernetes' own where the meaning is the
-same; what only Skerry has is spelt in snake case.
-Must not know: what is made of them (`scheduler.jobfile`), or files.
+Fields that mean the same as in Kubernetes have Kubernetes' names. Fields specific to Skerry use snake case.
 """
 
 from __future__ import annotations
@@ -12,6 +10,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Struct, field
 
+from cluster.quantities import QUANTITY_PATTERN
 from scheduler.model import (
     ACTIVE_DEADLINE_S_MAX,
     BACKOFF_LIMIT_MAX,
@@ -43,12 +42,14 @@ from scheduler.model import (
     WeightedNeighbourTerm,
     WeightedNodeTerm,
 )
-from scheduler.units import CPU_MILLICORES_MAX, GPUS_MAX, MEMORY_BYTES_MAX, QUANTITY_PATTERN
+from scheduler.units import CPU_MILLICORES_MAX, GPUS_MAX, MEMORY_BYTES_MAX
 
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 ENV_NAME_PATTERN: Final = r"^[A-Za-z_][A-Za-z0-9_]*$(?!\n)"
 ENV_NAME_MAX: Final = 256
+READY_S: Final = 5
+"""Default of ``minReadySeconds``."""
 QUANTITY_RANGES: Final = {
     "cpu": (0.001, CPU_MILLICORES_MAX // 1000),
     "memory": (1, MEMORY_BYTES_MAX),
@@ -59,20 +60,20 @@ QUANTITY_RANGES: Final = {
 
 
 class NodeTerms(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """Terms of which one has to hold."""
+    """Node selector terms, of which at least one must match."""
 
     node_selector_terms: Annotated[tuple[NodeTerm, ...], Meta(min_length=1, max_length=TERMS_MAX)]
 
 
 class NodeAffinity(Struct, frozen=True, forbid_unknown_fields=True):
-    """Which nodes a job may go to, and which it prefers."""
+    """The nodes that a job requires or prefers."""
 
     required: NodeTerms | None = field(default=None, name=REQUIRED)
     preferred: Annotated[tuple[WeightedNodeTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=PREFERRED)
 
 
 class WorkloadAffinity(Struct, frozen=True, forbid_unknown_fields=True):
-    """Near which other workloads a job's are to be, or from which apart."""
+    """Required and preferred terms of pod affinity or anti-affinity."""
 
     required: Annotated[tuple[NeighbourTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=REQUIRED)
     preferred: Annotated[tuple[WeightedNeighbourTerm, ...], Meta(max_length=TERMS_MAX)] = field(
@@ -81,7 +82,7 @@ class WorkloadAffinity(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Affinity(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """All three kinds, with Kubernetes' names."""
+    """Node affinity, pod affinity and pod anti-affinity, as in Kubernetes."""
 
     node_affinity: NodeAffinity | None = None
     pod_affinity: WorkloadAffinity | None = None
@@ -94,7 +95,7 @@ class Port(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     name: Name
     host_port: PortNumber
     container_port: PortNumber | None = None
-    """Where a workload with its own network listens; None: the same number."""
+    """The port inside the workload's network namespace. None means the same as the host port."""
     protocol: Literal["TCP", "UDP"] = "TCP"
 
 
@@ -107,16 +108,16 @@ class ResourceSet(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Requests(ResourceSet, frozen=True, forbid_unknown_fields=True):
-    """Amounts to book; of GPUs whole ones, or a share of one."""
+    """The resources to allocate. `gpu` is a whole number of GPUs or a fraction of one."""
 
     gpu: Quantity | None = None
     storage: Quantity | None = field(default=None, name="ephemeral-storage")
     extended: Extended = field(default_factory=dict, name="/")
-    """Named resources; in a file they stand beside the others."""
+    """Extended resources. A job file lists them next to cpu and memory."""
 
 
 class Resources(Struct, frozen=True, forbid_unknown_fields=True):
-    """What placement books (`requests`) and what the cgroup enforces (`limits`)."""
+    """The resources that the scheduler allocates (`requests`) and that the cgroup enforces (`limits`)."""
 
     requests: Requests = field(default_factory=Requests)
     limits: ResourceSet = field(default_factory=ResourceSet)
@@ -126,7 +127,7 @@ Share = Annotated[str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4,
 
 
 class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """How many allocations may be away at a time while others replace them."""
+    """How many allocations may be unavailable at a time during an update."""
 
     max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | Share = "25%"
 
@@ -137,13 +138,13 @@ class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
     type: Literal["RollingUpdate", "Recreate"] = "RollingUpdate"
     rolling_update: RollingUpdate = field(default_factory=RollingUpdate, name="rollingUpdate")
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
-    """Replace so many first, then wait until the revision is promoted."""
+    """Replace this many allocations first, then wait until the revision is promoted."""
     auto_rollback: bool = False
-    """Go back to the revision before when nothing becomes ready within the deadline."""
+    """Roll back if no allocation becomes ready within the progress deadline."""
 
 
 class DisruptionBudget(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
-    """How many allocations have to stay available while others are stopped for something else; one of the two."""
+    """How many allocations must stay available during preemption and drains. Set exactly one field."""
 
     min_available: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Share | None = None
     max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Share | None = None
@@ -155,7 +156,7 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     name: Name
     namespace: Name = "default"
     pool: Name = DEFAULT_POOL
-    """Of nodes; `ALL_POOLS` for every one."""
+    """The node pool, or `ALL_POOLS`."""
     kind: Literal["service", "batch"] = "service"
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 1
     command: Annotated[
@@ -181,7 +182,7 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         default="PreemptLowerPriority", name="preemptionPolicy"
     )
     gang: bool = False
-    """All that wait are placed at once, or none."""
+    """Place all pending allocations at once, or none."""
     node_selector: Annotated[dict[LabelKey, LabelValue], Meta(max_length=LABELS_MAX)] = field(
         default_factory=dict, name="nodeSelector"
     )
@@ -200,11 +201,11 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     )
     disruption_budget: DisruptionBudget | None = field(default=None, name="disruptionBudget")
     schedule: Annotated[str, Meta(max_length=128)] | None = None
-    """When a batch runs, as in crontab(5), such as ``*/5 * * * *``."""
+    """The cron schedule of a batch job, such as ``*/5 * * * *``."""
     time_zone: Annotated[str, Meta(max_length=64)] | None = field(default=None, name="timeZone")
     concurrency_policy: Literal["Forbid", "Replace"] | None = field(default=None, name="concurrencyPolicy")
     scheduler_name: Name | None = field(default=None, name="schedulerName")
-    """The profile by which its nodes are chosen (`scheduler.engine.profiles`)."""
+    """The scheduling profile."""
 
 
 def job_schemas() -> dict[str, Any]:

@@ -1,8 +1,6 @@
-"""The text of a job file: TOML, YAML or JSON → plain mappings, lists and scalars.
+"""Parse TOML, YAML or JSON job files into plain data, and turn schema errors into messages with hints.
 
-Owns: which format a file is in, its size, and what no job file may contain in any format:
-keys written twice, YAML aliases and tags, NUL characters, nesting without end.
-Must not know: what a job is.
+The parser rejects oversized files, duplicate keys, YAML aliases and tags, NUL characters and deep nesting.
 """
 
 from __future__ import annotations
@@ -24,20 +22,20 @@ DEPTH_MAX: Final = 32
 _INTEGER_BITS_MAX: Final = 1024
 """Far above the limit of any field. Python refuses to format much larger integers, even for an error message."""
 _PLAIN: Final = ("null", "bool", "int", "float", "str", "seq")
-"""YAML types that are read besides mappings: what TOML and JSON have too."""
+"""The YAML types accepted besides mappings: those that TOML and JSON also have."""
 _NOMAD_HCL: Final = re.compile(r'^job[ \t]+"[^"\n]*"[ \t]*\{', re.M)
 
 
 def parse_text(text: str | bytes, *, name: str | None = None, format: str | None = None) -> dict[str, Any]:
-    """The mapping that a job file holds.
+    """Parse a job file into a mapping.
 
     Args:
-        text: the file, at most `JOB_FILE_BYTES_MAX` bytes of UTF-8.
-        name: file name, whose ending tells the format.
-        format: ``toml``, ``yaml`` or ``json``; goes before the name.  With neither, the text itself tells.
+        text: The file's contents, at most `JOB_FILE_BYTES_MAX` bytes of UTF-8.
+        name: The file name. Its extension selects the format.
+        format: ``toml``, ``yaml`` or ``json``, overriding the extension. With neither, the format is detected.
 
     Raises:
-        JobFileError: unknown format, too long, not of the format, or no mapping.
+        JobFileError: The format is unknown, or the text is too long, malformed or not a mapping.
     """
     plain = _decoded(text)
     try:
@@ -59,8 +57,8 @@ def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
         raise _too_deep("") from None
     except (ValueError, LookupError, yaml.YAMLError) as error:  # PyYAML raises KeyError for `!!bool x`
         raise JobFileError(
-            f"this is no {chosen.upper()}: {_one_line(error)}",
-            hint=f"mend the {chosen.upper()}, or give the file the ending of what it is: {', '.join(_ENDINGS)}",
+            f"this is not valid {chosen.upper()}: {_one_line(error)}",
+            hint=f"fix the {chosen.upper()}, or use the matching file extension: {', '.join(_ENDINGS)}",
             field="",
         ) from None
     if not isinstance(loaded, dict):
@@ -94,10 +92,10 @@ def _foreign(what: str) -> JobFileError:
 
 
 def check_plain(value: object, path: str = "", depth: int = 0) -> None:
-    """Refuse what no format should carry: keys that are no text, NUL characters, deep nesting.
+    """Reject non-string keys, NUL characters, huge integers and deep nesting.
 
     Raises:
-        JobFileError: names the path of the first offence.
+        JobFileError: With the path of the first violation.
     """
     if depth > DEPTH_MAX:
         raise _too_deep(path)
@@ -108,7 +106,7 @@ def check_plain(value: object, path: str = "", depth: int = 0) -> None:
     elif isinstance(value, dict):
         for key, inner in value.items():
             if not isinstance(key, str):
-                raise JobFileError(f"the key {key!r} is no text", hint=f'write it in quotes: "{key}"', field=path)
+                raise JobFileError(f"the key {key!r} is not a string", hint=f'write it in quotes: "{key}"', field=path)
             _check_text(key, path)
             check_plain(inner, f"{path}.{key}" if path else key, depth + 1)
     elif isinstance(value, list | tuple):
@@ -122,26 +120,26 @@ def _check_text(text: str, path: str) -> None:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise JobFileError("half of a surrogate pair is no character", hint="write valid Unicode", field=path) from None
+        raise JobFileError("the text contains an unpaired surrogate", hint="write valid Unicode", field=path) from None
 
 
 def _format(name: str | None, format: str | None) -> str:
     if format is not None:
         if format.lower() in FORMATS:
             return format.lower()
-        raise JobFileError(f"{format!r} is no format of job files", hint=f"use one of: {', '.join(FORMATS)}", field="")
+        raise JobFileError(f"{format!r} is not a job file format", hint=f"use one of: {', '.join(FORMATS)}", field="")
     for ending, known in _ENDINGS.items():
         if name is not None and name.lower().endswith(ending):
             return known
     raise JobFileError(
-        f"the ending of {name!r} names no known format",
+        f"the extension of {name!r} is not a known format",
         hint=f"use one of {', '.join(_ENDINGS)}",
         field="",
     )
 
 
 def _format_of(text: str) -> str:
-    """By the first line that says something: TOML begins with ``key =``; anything else is YAML, which JSON is too."""
+    """Detect the format from the first significant line: ``key =`` is TOML, anything else YAML, which includes JSON."""
     lines = (line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#"))
     return "toml" if "=" in next(lines, "").partition(":")[0] else "yaml"
 
@@ -178,19 +176,19 @@ def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _refuse_constant(name: str) -> Any:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")
 
 
 class _Loader(yaml.SafeLoader):
-    """Safe YAML without aliases, merges and repeated keys; dates and octals stay text."""
+    """A safe YAML loader without aliases, merges and duplicate keys. Dates stay strings."""
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """Refuse aliases where they are met, before anything is expanded."""
+        """Reject an alias before it is expanded."""
         if self.check_event(yaml.AliasEvent):
             event = self.get_event()  # type: ignore[no-untyped-call]
             raise JobFileError(
                 f"line {event.start_mark.line + 1} uses a YAML alias",
-                hint="write the value out; aliases are not read, because a few of them can expand without end",
+                hint="write the value out; aliases are not supported, because they can expand exponentially",
                 field="",
             )
         return super().compose_node(parent, index)
@@ -202,7 +200,7 @@ def _mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
         key = loader.construct_object(key_node, deep=True)
         if not isinstance(key, str):
             raise JobFileError(
-                f"line {key_node.start_mark.line + 1}: the key {_shown(key)} is no text",
+                f"line {key_node.start_mark.line + 1}: the key {_shown(key)} is not a string",
                 hint="put keys in quotes",
                 field="",
             )
@@ -235,7 +233,7 @@ def _load_yaml(text: str) -> Any:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else 0
         raise JobFileError(
             f"line {line} of this YAML uses a tag or a merge, or a value that cannot be read: {_one_line(error)[:120]}",
-            hint="write plain values; tags (!…) and merges (<<) are not read",
+            hint="write plain values; tags (!…) and merges (<<) are not supported",
             field="",
         ) from None
     finally:

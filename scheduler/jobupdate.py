@@ -1,28 +1,19 @@
-"""The part of a job file that says how a changed service replaces its allocations.
-
-Owns: the defaults, and what does not go together.  Must not know: how a rollout goes (`scheduler.rollout`).
-
-Defaults: a quarter of the allocations at a time, one at least; ready after 5 s; stalled after 10 min without progress.
-One allocation at least is no canary.
-"""
-
 from __future__ import annotations
 
 from typing import Final
 
 from scheduler.errors import JobFileError
-from scheduler.jobspec import JobSpec, RollingUpdate, Strategy
+from scheduler.jobspec import READY_S, JobSpec, RollingUpdate, Strategy
 from scheduler.model import AT_ONCE, Update
 
-READY_S: Final = 5
 DEADLINE_S: Final = 600
 
 
 def resolve_update(spec: JobSpec) -> Update:
-    """Work out units, defaults and percentages.
+    """Resolve the update strategy's units, defaults and percentages.
 
     Raises:
-        JobFileError: a field that would have no effect, or a deadline that nothing could meet.
+        JobFileError: A field would have no effect, or the progress deadline can never be met.
     """
     _check(spec)
     strategy = spec.strategy or Strategy()
@@ -32,21 +23,22 @@ def resolve_update(spec: JobSpec) -> Update:
     deadline_s = spec.progress_deadline_seconds or DEADLINE_S
     if deadline_s <= ready_s:
         raise JobFileError(
-            f"nothing is ready within progressDeadlineSeconds ({deadline_s}): that takes minReadySeconds ({ready_s})",
-            hint="a rollout would always stall: write more than minReadySeconds, and time to start",
+            f"progressDeadlineSeconds ({deadline_s}) must be greater than minReadySeconds ({ready_s})",
+            hint="a rollout would always stall: allow for minReadySeconds plus the startup time",
             field="progressDeadlineSeconds",
         )  # fmt: skip
     return Update(
         unavailable_max=_amount(strategy.rolling_update.max_unavailable, spec.replicas),
         ready_ms=ready_s * 1000,
-        canary=min(strategy.canary, max(0, spec.replicas - 1)),  # else nothing would wait to be promoted
+        # otherwise promotion would have nothing left to replace
+        canary=min(strategy.canary, max(0, spec.replicas - 1)),
         deadline_ms=deadline_s * 1000,
         auto_rollback=strategy.auto_rollback,
     )
 
 
 def _amount(limit: int | str, replicas: int) -> int:
-    """Rounded down, but one at least: nothing could be replaced otherwise."""
+    """Resolve a count or percentage, rounding down but to at least 1, so that a rollout can progress."""
     return limit if isinstance(limit, int) else max(1, replicas * int(limit[:-1]) // 100)
 
 
@@ -60,7 +52,7 @@ def _check(spec: JobSpec) -> None:
         for name, value in fields.items():
             if value is not None:
                 raise JobFileError(
-                    f"{name} has no meaning for a batch, which is run anew as a whole",
+                    f"{name} has no meaning for a batch, which is always restarted as a whole",
                     hint="leave it out, or use kind: service", field=name,
                 )  # fmt: skip
     strategy = spec.strategy or Strategy()

@@ -1,53 +1,45 @@
-"""Granting leases, declaring nodes lost and tainting those that flap, on the leader.
+"""Leader-side management of node leases: grant renewals, declare nodes lost and taint flapping nodes.
 
-Owns: when the table of leases is asked, what is proposed, and one reign's end of it all.
-Must not know: the arithmetic (`scheduler.leases`), sessions, or what a loss means (`scheduler.state.losses`).
-
-A table belongs to one term: a renewal or a verdict of another term's table is worth nothing, since
-another leader may have granted leases in between.
+A lease table is valid for one Raft term only, because another leader may have granted leases in between.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from collections.abc import Iterator
+from typing import Any
 
 from msgspec import Struct
 
-from cluster.bell import Bell
 from cluster.trace import lease_sample
-from raft.errors import NotLeader, SkerryError
-from scheduler.commands import Command, Loss, NodeSettled, NodesLost, RegisterNode, SetNodeTaints, encode
+from scheduler.commands import Loss, NodeSettled, NodesLost, RegisterNode, SetNodeTaints
 from scheduler.errors import NodeInUse
 from scheduler.flapping import FLAPPING, Flaps
-from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered, Rules
-from scheduler.proposals import Consensus
-from scheduler.renewals import GRANTED, WITHHELD, Grant, Renewal, RenewCall, RenewReply, sharing_s
-from scheduler.session_wire import Trace
-from scheduler.state import State
+from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered
+from scheduler.protocols import Trace
+from scheduler.renewals import (
+    GRANTED,
+    IDLE_NS,
+    RETRY_S,
+    WITHHELD,
+    Grant,
+    LeaseManager,
+    Renewal,
+    RenewCall,
+    RenewReply,
+    sharing_s,
+)
 from scheduler.state.losses import in_use
 from scheduler.state.nodes import Registration
 from scheduler.state.results import LossResult
 
-PROPOSE_S = 5.0
-RETRY_S = 0.1
-IDLE_NS = 5_000 * MS_NS
 LOSSES_MAX = 64
-"""Nodes in one command."""
+"""Maximum number of nodes per `NodesLost` command."""
 DUPLICATE_ALERT_NS = 15_000 * MS_NS
 """How long the alert outlasts a duplicate agent's last attempt; several times the agent's longest retry interval."""
 DUPLICATE_ALERTS_MAX = 16
 TOLD_MAX = 64
-"""Renewals named in one trace event."""
-
-
-class Log(Protocol):
-    """The part of a logger that is used."""
-
-    def warning(self, event: str, **fields: Any) -> Any:
-        """Say that something is odd."""
-        ...
+"""Maximum number of renewals listed in one trace event."""
 
 
 class _Duplicate(Struct, frozen=True):
@@ -59,63 +51,31 @@ class _Duplicate(Struct, frozen=True):
     last_ns: int
 
 
-class LeaseKeeper:
-    """The leases, whenever this replica leads.
+class LeaseKeeper(LeaseManager):
+    """Grant and expire node leases while this replica is the leader."""
 
-    Args:
-        node: this replica's id.
-        consensus: its driver.
-        term: the driver's present term.
-        state: the replicated state, read-only here.
-        rules: the terms of leases; the same on all replicas.
-        now_ns: nanoseconds on CLOCK_BOOTTIME.
-        wall_ms: Unix milliseconds, for people.
-    """
-
-    def __init__(
-        self,
-        *,
-        node: str,
-        consensus: Consensus,
-        term: Callable[[], int],
-        state: State,
-        rules: Rules,
-        trace: Trace,
-        log: Log,
-        now_ns: Callable[[], int],
-        wall_ms: Callable[[], int],
-    ) -> None:
-        self._node = node
-        self._consensus = consensus
-        self._current_term = term
-        self._state = state
-        self._rules = rules
+    def __init__(self, *, trace: Trace, **parts: Any) -> None:
+        super().__init__(**parts)
         self._trace = trace
-        self._log = log
-        self._now_ns = now_ns
-        self._wall_ms = wall_ms
         self._table: LeaseTable | None = None
-        self._term = 0
-        self._seen_index = 0
         self._unsettled: dict[str, None] = {}
         self._settling: dict[str, None] = {}
         self._flaps = Flaps(0)
         self._untainting: asyncio.Task[None] | None = None
-        self._woken = Bell()
         self._refused: dict[str, int] = {}
         self._duplicates: dict[str, _Duplicate] = {}
         self._confirmed_rounds = 0
         self.alert = ""
-        """Why no node is declared lost now, "" when nothing is wrong."""
+        """Why node loss detection is paused, or "" if it is not."""
 
     # -- renewals ----------------------------------------------------------------------------------
 
     async def renew(self, call: RenewCall) -> RenewReply:
-        """Note renewals, confirm them by a round begun after that, and answer.
+        """Record the renewals, then confirm them with a quorum round that starts afterwards.
 
         Raises:
-            NotLeader: this replica does not lead, or not for long enough to know.
-            NoQuorum: no majority answered.
+            NotLeader: This replica is not the leader, or has not caught up yet.
+            NoQuorum: No majority responded.
         """
         table = self._reigning()
         now_ns = self._now_ns()
@@ -129,7 +89,7 @@ class LeaseKeeper:
         return RenewReply(index, grants)
 
     def _tell_confirmed(self, call: RenewCall, grants: tuple[Grant, ...], received_ns: int) -> None:
-        """Trace one round in some, the first included: what was confirmed, and how long it waited."""
+        """Trace a sample of the confirmation rounds, always including the first."""
         sample = lease_sample(self._trace.heartbeat_sample)
         self._confirmed_rounds += 1
         if sample < 1 or self._confirmed_rounds % sample != 1 % sample:
@@ -147,9 +107,6 @@ class LeaseKeeper:
             raise self._not_leading()
         return self._table
 
-    def _not_leading(self) -> NotLeader:
-        return NotLeader(f"{self._node} grants no leases now", hint="ask the leader", leader=self._consensus.leader)
-
     def _grant(self, table: LeaseTable, renewal: Renewal, noted: bool) -> Grant:
         known = self._state.registration(renewal.node)
         code = _standing(known, renewal)
@@ -163,7 +120,7 @@ class LeaseKeeper:
         return Grant(GRANTED, self._rules.lease_ns // MS_NS, confirmed.registration)
 
     def _note_refusal(self, renewal: Renewal, code: str) -> None:
-        """Trace the first of a row of refusals."""
+        """Trace only the first of a node's consecutive rejections."""
         if renewal.node not in self._refused:
             self._refused[renewal.node] = renewal.number
             self._trace.emit("lease", do="refused", node=renewal.node, number=renewal.number, deadline_ns=0, why=code)
@@ -215,10 +172,10 @@ class LeaseKeeper:
             return None
         return found if self._now_ns() - found.last_ns < DUPLICATE_ALERT_NS else None
 
-    # -- one reign ---------------------------------------------------------------------------------
+    # -- leader loop -------------------------------------------------------------------------------
 
     def applied(self, index: int) -> None:
-        """The state moved on: take in who registered, and who is lost."""
+        """Update the lease table with newly registered and newly lost nodes."""
         table = self._table
         if table is None:
             return
@@ -228,7 +185,7 @@ class LeaseKeeper:
         self._seen_index = index
 
     async def reign(self) -> None:
-        """Keep the leases of this reign until cancelled; everything committed before it is applied."""
+        """Expire node leases until cancelled. All entries from earlier terms must be applied already."""
         table = self._begin()
         try:
             async with asyncio.TaskGroup() as group:
@@ -268,10 +225,10 @@ class LeaseKeeper:
             self._woken.ring()
 
     def _look(self, table: LeaseTable, group: asyncio.TaskGroup) -> int:
-        """Declare who is due; returns when to look again."""
+        """Declare overdue nodes lost and return when to check again, in nanoseconds."""
         now_ns = self._now_ns()
         if self._term != self._current_term():
-            return now_ns + int(RETRY_S * 1e9)  # about to be ended
+            return now_ns + int(RETRY_S * 1e9)  # the leader loop is about to cancel this task
         verdict = table.judge(now_ns, self._grace_ns)
         self._note_storm(verdict.paused)
         for part in _batches(verdict.lost):
@@ -298,7 +255,7 @@ class LeaseKeeper:
     # -- proposing ---------------------------------------------------------------------------------
 
     async def _declare(self, table: LeaseTable, part: tuple[Overdue, ...]) -> None:
-        """Propose losses until their outcome is known; until then these nodes' renewals are refused."""
+        """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
         for overdue in part:
             silent_ms = overdue.silent_ns // MS_NS
             self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
@@ -323,7 +280,7 @@ class LeaseKeeper:
                 await self._decided(SetNodeTaints(node, (FLAPPING,), (), self._wall_ms()))
 
     def _steady(self, now_ns: int) -> list[str]:
-        """Nodes that are tainted as flapping and flap no more."""
+        """Return the nodes that have the flapping taint but no longer flap."""
         nodes = self._state.books.nodes
         entries = (nodes.entries[slot] for slot in nodes.marks.taints.get(FLAPPING, ()))
         return self._flaps.steady((entry.node for entry in entries if FLAPPING in entry.given_taints), now_ns)
@@ -333,7 +290,9 @@ class LeaseKeeper:
             await self._decided(SetNodeTaints(node, (), ((FLAPPING.key, FLAPPING.effect.value),), self._wall_ms()))
 
     def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
-        """Propose that nodes may get work whose former lease is over; yields when the others are due."""
+        """Make nodes schedulable once their previous incarnation's lease has expired. Yields the pending expiry
+        times.
+        """
         for node in list(self._unsettled):
             due_ns = table.settled_at_ns(node, self._grace_ns(node))
             if due_ns > now_ns:
@@ -350,19 +309,9 @@ class LeaseKeeper:
         finally:
             self._settling.pop(node, None)
 
-    async def _decided(self, command: Command) -> object:
-        """The result of a command, proposed until there is one; it may be applied twice, and then says so."""
-        while self._term == self._current_term():
-            try:
-                return (await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)).result
-            except SkerryError as error:
-                self._log.warning("a lease's command was not committed", code=error.code, why=error.message)
-                await asyncio.sleep(RETRY_S)
-        return None
-
 
 def _standing(known: Registration | None, renewal: Renewal) -> str:
-    """Why a node has to register before it can renew, or ""."""
+    """Return the error code that requires the node to register again, or ""."""
     if known is None:
         return "no-such-node"
     if known.lost_index:

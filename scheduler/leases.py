@@ -1,19 +1,12 @@
-"""Which nodes hold a lease, and from when on one may be declared lost: the leader's own table.
+"""The leader's in-memory lease table: when a silent node may be declared lost, and which nodes flap.
 
-Owns: the arithmetic of DESIGN.md §6, which renewals count, and the storm pause.
-Must not know: sessions, the log, or a clock; times come in as nanoseconds of the leader's CLOCK_BOOTTIME.
+Pure logic. Times are nanoseconds of the leader's CLOCK_BOOTTIME. Each new leader starts with a fresh table.
 
-A node counts its deadline from the *send* of a renewal that was confirmed; the table counts from
-the *receipt*, which is later.  A renewal is noted before the round that confirms it begins, and
-one that was not noted is never confirmed.  So for every lease that this leader granted
-
-    deadline on the node ≤ (noted here + lease), as the node's clock counts,
-
-and a former leader's grants are older than this one's election, since the majority that confirmed
-them voted afterwards.  With clocks that differ in rate by at most ρ, and a node that ends its `stop`
-workloads within their grace and δ after the deadline, nothing of them runs at `lost_at_ns` any more.
-
-This is volatile: another leader begins with an empty table, at its own election.
+Safety: a node counts its lease from *sending* a confirmed renewal, and the table counts from *receiving* it, which is
+later. A renewal is recorded before the quorum round that confirms it starts. Leases granted by a former leader predate
+this leader's election, because the majority that confirmed them voted afterwards. So if clock rates differ by at most
+the configured drift, and a node stops its fenced workloads within their grace period plus the fence margin, none of
+them is still running at `lost_at_ns`.
 """
 
 from __future__ import annotations
@@ -29,29 +22,29 @@ STORM_WINDOW_NS: Final = 60_000 * MS_NS
 STORM_NODES: Final = 3
 STORM_PERCENT: Final = 20
 PAUSED_LOOK_NS: Final = 1_000 * MS_NS
-"""Look again this often while declaring is paused."""
+"""How often to check again while node loss detection is paused."""
 
 
 class Rules(Struct, frozen=True, kw_only=True):
-    """The terms of every lease, in nanoseconds and parts per million."""
+    """Lease duration and safety margins, in nanoseconds and parts per million."""
 
     lease_ns: int
     reconnect_ns: int
-    """What an election gives nodes to find the new leader; at least `lease_ns` is given anyway."""
+    """How long nodes have to find a new leader after an election. They always get at least `lease_ns`."""
     drift_ppm: int
     delta_ns: int
 
     def horizon_ns(self, lasting_ns: int, grace_ns: int) -> int:
-        """How long after a sign of life nothing of a node's `stop` workloads is left.
+        """Return how long after a renewal a node's fenced workloads are certain to have exited.
 
-        The node's clock may be slow by ρ for as long as it counts, its grace included.
+        Clock drift applies to both the lease and the grace period, since the node measures both.
         """
         counted = lasting_ns + grace_ns
         return counted + -(-counted * self.drift_ppm // 1_000_000) + self.delta_ns
 
 
 class Registered(Struct, frozen=True):
-    """A node as it is committed; `registration` is the index of its last registration."""
+    """A registered node or client session. `registration` is the log index of its latest registration."""
 
     node: str
     incarnation: str
@@ -65,14 +58,17 @@ class Overdue(Struct, frozen=True):
     incarnation: str
     registration: int
     number: int
-    """Of its last renewal; 0 = none came to this leader."""
+    """The number of its last renewal, or 0 if this leader has received none."""
     silent_ns: int
 
 
 class Verdict(Struct, frozen=True):
-    """What the table says at one moment.
+    """The result of an expiry check.
 
-    `lost`: to be declared now.  `paused`: why none is, or "".  `next_ns`: when to ask again, at the latest.
+    Attributes:
+        lost: The nodes to declare lost now.
+        paused: Why loss detection is paused, or "".
+        next_ns: The latest time for the next check.
     """
 
     lost: tuple[Overdue, ...]
@@ -80,30 +76,26 @@ class Verdict(Struct, frozen=True):
     next_ns: int | None
 
 
-class _Entry:
-    """One node: what is committed of it, and its last sign of life."""
+class _Entry(Struct, eq=False):
+    """One node's registration and the time it was last seen."""
 
-    __slots__ = ("former_ns", "known", "lasting_ns", "number", "seen_ns")
-
-    def __init__(self, known: Registered, seen_ns: int, lasting_ns: int, former_ns: int) -> None:
-        self.known = known
-        self.seen_ns = seen_ns
-        self.lasting_ns = lasting_ns
-        self.number = 0
-        self.former_ns = former_ns
-        """Last sign of life of the incarnation before."""
+    known: Registered
+    seen_ns: int
+    lasting_ns: int
+    former_ns: int
+    """When the previous incarnation was last seen."""
+    number: int = 0
 
 
 class LeaseTable:
-    """The leases of one reign.
+    """The leases of one leadership term.
+
+    Invariant: `_entries` is ordered by `seen_ns`, oldest first, so an expiry check only visits the silent nodes.
 
     Args:
-        rules: the terms.
-        elected_ns: when this leader was elected; renewals before it were another's to confirm.
-        pauses: whether nobody is declared lost while too many are silent at once.
-
-    Invariant: `_entries` is in order of `seen_ns`, oldest first, so that looking at the silent ones
-    costs only as many.
+        rules: The lease timing.
+        elected_ns: When this leader was elected.
+        pauses: Whether to pause loss detection while too many nodes are silent at once (a "storm").
     """
 
     def __init__(self, rules: Rules, elected_ns: int, *, pauses: bool = True) -> None:
@@ -112,24 +104,24 @@ class LeaseTable:
         self._elected_ns = elected_ns
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
         self._proposed: dict[str, int] = {}
-        """Nodes whose loss was proposed and is not decided → the registration it was proposed for."""
+        """Nodes with a pending loss proposal, mapped to the registration that it names."""
         self._declared: dict[str, int] = {}
-        """Nodes whose loss was proposed within the last minute → when, oldest first."""
+        """Nodes proposed as lost within the last minute, mapped to the time, oldest first."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    # -- what is committed -------------------------------------------------------------------------
+    # -- registrations -----------------------------------------------------------------------------
 
     def found(self, known: Registered) -> None:
-        """A node that was registered before this reign: it counts from the election."""
+        """Add a node that was registered before this term. Its lease counts from the election."""
         lasting_ns = max(self.rules.lease_ns, self.rules.reconnect_ns)
         self._entries[known.node] = _Entry(known, self._elected_ns, lasting_ns, self._elected_ns)
 
     def registered(self, known: Registered, now_ns: int) -> None:
-        """A node is registered as `known`: anew if that differs from what is in the table.
+        """Record a committed registration. A changed one restarts the lease.
 
-        A loss that was proposed for an earlier registration is decided by then: it came before, or is refused.
+        It also ends any loss proposal for an earlier registration, which was either applied before or will be rejected.
         """
         if self._proposed.get(known.node, known.registration) != known.registration:
             self._proposed.pop(known.node)
@@ -143,16 +135,16 @@ class LeaseTable:
             self._seen(entry, now_ns)
 
     def gone(self, node: str) -> None:
-        """The node is lost or not registered: it has no lease until it registers again."""
+        """Remove a lost or deregistered node. It has no lease until it registers again."""
         self._entries.pop(node, None)
         self._proposed.pop(node, None)
 
     # -- renewals ----------------------------------------------------------------------------------
 
     def receive(self, node: str, incarnation: str, number: int, now_ns: int) -> bool:
-        """Note a renewal before its round begins; False if it must not be confirmed.
+        """Record a renewal before its quorum round starts. Returns False if it must not be confirmed.
 
-        Only the registered incarnation renews, and nobody whose loss is proposed.
+        Only the registered incarnation can renew, and not while its loss is being proposed.
         """
         entry = self._entries.get(node)
         if entry is None or entry.known.incarnation != incarnation or node in self._proposed:
@@ -162,9 +154,9 @@ class LeaseTable:
         return True
 
     def confirms(self, node: str, incarnation: str) -> Registered | None:
-        """After the round of a noted renewal: the registration it is confirmed for, or None.
+        """Return the registration for which a recorded renewal is confirmed after its quorum round, or None.
 
-        None also while the node's loss is proposed: what is in flight is withheld until that is decided.
+        Confirmations are withheld while the node's loss is being proposed.
         """
         entry = self._entries.get(node)
         if entry is None or entry.known.incarnation != incarnation or node in self._proposed:
@@ -184,13 +176,13 @@ class LeaseTable:
     # -- losses ------------------------------------------------------------------------------------
 
     def lost_at_ns(self, node: str, grace_ns: int) -> int:
-        """When `node`, whose largest stop grace is `grace_ns`, may be declared lost; it must be in the table."""
+        """Return when `node` may be declared lost, given its longest grace period. The node must be in the table."""
         entry = self._entries[node]
-        # An election's allowance is at least what a lease of the time before it may still last.
+        # After an election, `duration_ns` covers any lease that the former leader granted.
         return entry.seen_ns + self.rules.horizon_ns(entry.lasting_ns, grace_ns)
 
     def settled_at_ns(self, node: str, grace_ns: int) -> int:
-        """When the lease of the incarnation before `node`'s present one has run out for certain."""
+        """Return when the lease of the node's previous incarnation is certain to have expired."""
         former_ns = self._entries[node].former_ns
         lasting_ns = self.rules.lease_ns
         if former_ns == self._elected_ns:
@@ -198,7 +190,7 @@ class LeaseTable:
         return former_ns + self.rules.horizon_ns(lasting_ns, grace_ns)
 
     def judge(self, now_ns: int, grace_ns: Callable[[str], int]) -> Verdict:
-        """Who is lost at `now_ns`; `grace_ns` gives a node's largest stop grace."""
+        """Find the nodes that are overdue at `now_ns`. `grace_ns` returns a node's longest grace period."""
         due: list[Overdue] = []
         silent = 0
         next_ns: int | None = None
@@ -223,18 +215,20 @@ class LeaseTable:
         return Verdict(tuple(due), "", next_ns)
 
     def propose(self, overdue: Overdue, now_ns: int) -> None:
-        """Its loss is about to be proposed: from now on the node's renewals are refused."""
+        """Mark a node's loss as proposed. Its renewals are rejected from now on."""
         self._proposed[overdue.node] = overdue.registration
         self._declared.pop(overdue.node, None)
         self._declared[overdue.node] = now_ns
 
     def decided(self, node: str) -> None:
-        """The proposal is refused or was never taken: the node's renewals count again."""
+        """Clear a rejected loss proposal, so that the node can renew again."""
         self._proposed.pop(node, None)
         self._declared.pop(node, None)
 
     def _storm(self, silent: int, now_ns: int) -> str:
-        """Why declaring pauses: too much falls silent at once to be the nodes' own fault."""
+        """Return why loss detection must pause, or "". When many nodes go silent at once, the network is the likely
+        cause.
+        """
         for node in [node for node, at_ns in self._declared.items() if at_ns <= now_ns - STORM_WINDOW_NS]:
             del self._declared[node]
         losing = silent + len(self._declared)

@@ -1,12 +1,7 @@
-"""The life of one attempt and of a job, as tables.
+"""The attempt state machine, the restart policy and the derived state of a job.
 
-Owns: which state an attempt may enter next, which states hold capacity, when an exited
-attempt is followed by another one, and the word for the state of a whole job.
-Must not know: where attempts are stored, or anything of time but the numbers handed in.
-
-An *allocation* is one slot of a job (``namespace/name.index``); an *attempt* is one try to
-run it on one node.  An attempt books its node's capacity from its placement until the node
-itself says that it is over (or that the node was rebooted): see DESIGN.md §4.
+An *allocation* is one slot of a job (``namespace/name.index``). An *attempt* is one run of it on one node. An attempt
+holds its node's capacity from placement until the node reports its exit or a reboot.
 """
 
 from __future__ import annotations
@@ -19,13 +14,13 @@ from scheduler.model import AllocationState, Exit, ExitReason, RestartPolicy
 BACKOFF_FIRST_MS: Final = 1_000
 BACKOFF_MAX_MS: Final = 30_000
 STABLE_AFTER_MS: Final = 60_000
-"""An attempt that ran at least this long starts the back-off anew."""
+"""An attempt that ran at least this long resets the backoff."""
 CRASH_LOOP_EXITS: Final = 3
 """This many short-lived attempts in a row are a crash loop."""
 
 
 class Happening(StrEnum):
-    """What can happen to an attempt."""
+    """An event that changes an attempt's state."""
 
     STARTED = "started"
     STOP_ORDERED = "stop-ordered"
@@ -69,27 +64,24 @@ TRANSITIONS: Final[dict[tuple[AllocationState, Happening], AllocationState]] = {
     (_S.UNKNOWN, _H.VANISHED): _S.LOST,
     (_S.UNKNOWN, _H.NODE_LOST): _S.UNKNOWN,
 }
-"""Every legal step.  The four ended states have no row: nothing happens to them any more."""
+"""All legal transitions. The four terminal states have none."""
 
 HOLDING: Final = (_S.PLACED, _S.RUNNING, _S.STOPPING)
-"""States that hold their allocation: another attempt waits for their end."""
+"""States that block the allocation's next attempt."""
 
 LIVE: Final = (*HOLDING, _S.UNKNOWN)
-"""States that book capacity, ports included.  What is unknown stays booked on its lost node."""
+"""States that hold capacity and ports. An unknown attempt keeps them on its lost node."""
 
 ENDED: Final = (_S.COMPLETE, _S.FAILED, _S.STOPPED, _S.LOST)
 
 
 def next_state(state: AllocationState, happening: Happening) -> AllocationState | None:
-    """The state after `happening`, or None when the table has no such step."""
+    """Return the state after `event`, or None if the transition is illegal."""
     return TRANSITIONS.get((state, happening))
 
 
 def happening_of(end: Exit) -> Happening:
-    """Classify how a workload ended.
-
-    Only a known exit code 0 is success: an unknown status is never taken for 0.
-    """
+    """Classify a workload's exit. Only a known exit code of 0 is a success."""
     if end.reason == ExitReason.LOST:
         return Happening.VANISHED
     if end.reason in (ExitReason.STOPPED, ExitReason.LEASE):
@@ -100,16 +92,16 @@ def happening_of(end: Exit) -> Happening:
 
 
 def starts_again(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:
-    """Whether the allocation gets another attempt after one that ended as `ended`.
+    """Return whether an allocation gets another attempt.
+
+    An attempt that was lost, or stopped by its node, is not the workload's fault. It does not count as a failure, and
+    is repeated unless the policy is Never.
 
     Args:
-        policy: the job's restart policy.
-        ended: how the last attempt ended.
-        failures: failed attempts of this allocation so far, this one included.
-        backoff_limit: failures after which it stays failed; -1 = no bound.
-
-    A lost attempt, or one that something on its node stopped unasked, is not the workload's
-    fault: it is repeated unless the policy is Never, and counts as no failure.
+        policy: The job's restart policy.
+        ended: The final state of the last attempt.
+        failures: The allocation's failed attempts so far, including this one.
+        backoff_limit: The number of failures to retry, or -1 for no limit.
     """
     if policy is RestartPolicy.NEVER:
         return False
@@ -121,9 +113,9 @@ def starts_again(policy: RestartPolicy, ended: AllocationState, failures: int, b
 
 
 def backoff_ms(streak: int) -> int:
-    """Wait before the next attempt: 1 s · 2^(streak-1), at most 30 s; 0 for no streak.
+    """Return the delay before the next attempt: 1 s · 2^(streak-1), at most 30 s, or 0 without a streak.
 
-    `streak` counts attempts in a row that ended by themselves within `STABLE_AFTER_MS`.
+    `streak` counts consecutive attempts that exited on their own within `STABLE_AFTER_MS`.
     """
     if streak <= 0:
         return 0
@@ -131,7 +123,7 @@ def backoff_ms(streak: int) -> int:
 
 
 class JobState(StrEnum):
-    """One word for a job, from the states of its allocations."""
+    """The overall state of a job, derived from its allocations."""
 
     SCHEDULED = "scheduled"
     PENDING = "pending"
@@ -161,20 +153,20 @@ def job_state(
     batch: bool = False,
     timed: bool = False,
 ) -> JobState:
-    """The word for a job.  Counts are allocations, by their newest attempt.
+    """Derive a job's state. Allocations are counted by their newest attempt.
 
     Args:
-        stopped: the job was stopped by its user.
-        replicas: allocations wanted.
-        live: attempts that still book capacity, surplus ones included.
-        running: allocations running and wanted.
-        waiting: allocations that wait to be placed, now or after a back-off.
-        complete: allocations that finished well and stay finished.
-        broken: allocations that failed, or were lost under policy Never, and stay so.
-        unknown: allocations on lost nodes that may run there or not.
-        exit_streak: the most consecutive exits of any allocation that is about to restart.
-        timed: the job runs by the clock; between two runs it is neither pending nor complete.
-        batch: the job is to finish; with 0 replicas it has, while a service of 0 runs as wanted.
+        stopped: Whether the user stopped the job.
+        replicas: Desired allocations.
+        live: Attempts that hold capacity, including surplus ones.
+        running: Desired allocations that are running.
+        waiting: Pending allocations, including those in backoff.
+        complete: Allocations that succeeded and will not restart.
+        broken: Allocations that failed or were lost, and will not restart.
+        unknown: Allocations on lost nodes, which may still be running.
+        exit_streak: The most consecutive exits of any allocation that is about to restart.
+        batch: Whether it is a batch job. With 0 replicas a batch is complete, while a service is running.
+        periodic: Whether the job has a cron schedule. Between runs it is neither pending nor complete.
     """
     if stopped:
         return JobState.STOPPING if live else JobState.STOPPED

@@ -1,19 +1,15 @@
-"""Committed entries become state, trace events and wake-ups.
+"""The adapter between Raft and the FSM: apply committed entries, then publish events and notify listeners.
 
-Owns: the order "apply, then tell", and handing the state out and taking it back whole.
-Must not know: consensus, HTTP, or what a command means.
-
-Data that is no command is refused by every replica alike and the next entry is applied.  An exception out of
-the state is the impossible: part of the command may be done, and books that are half changed must
-neither be served nor frozen, so the process ends with the trace.  So does a command of a newer
-version: guessing what it means would make the replicas differ.
+Every replica rejects an undecodable entry in the same way and continues. An exception from the FSM ends the process,
+because a half-applied command must be neither served nor snapshotted. So does a command from a newer version, because
+guessing its meaning would make the replicas diverge.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Protocol
 
+from cluster.log import Logger
 from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
 from scheduler.changelog import Changelog
@@ -23,24 +19,16 @@ from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
 
 
-class Log(Protocol):
-    """The part of a logger that is used."""
-
-    def error(self, event: str, **fields: Any) -> Any:
-        """Say that something is wrong."""
-        ...
-
-
 class Machine:
-    """The state machine of one replica; satisfies `raft.protocols.StateMachine`.
+    """The state machine that Raft drives. Implements `raft.protocols.StateMachine`.
 
     Attributes:
-        state: the replicated state; read-only for everyone else.
-        changelog: what changed lately.
-        on_applied: called once a batch with the last applied index.
+        state: The replicated state, read-only for all other components.
+        event_broker: Receives the changes.
+        on_applied: Listeners, called once per batch with the last applied index.
     """
 
-    def __init__(self, state: State, *, observer: Observer, changelog: Changelog, log: Log) -> None:
+    def __init__(self, state: State, *, observer: Observer, changelog: Changelog, log: Logger) -> None:
         self.state = state
         self.changelog = changelog
         self.on_applied: list[Callable[[int], None]] = []
@@ -48,11 +36,11 @@ class Machine:
         self._log = log
 
     def apply(self, entries: Sequence[Entry]) -> list[Result | None]:
-        """Apply committed entries in order; one result an entry, None for those that carry no command.
+        """Apply committed entries in order and return one result each, None for entries without a command.
 
         Raises:
-            CommandTooNew: the log holds a command of a newer version of Skerry.
-            Exception: applying failed; the state must not be used any more.
+            CommandTooNew: The log holds a command from a newer version of Skerry.
+            Exception: Applying failed. The state must not be used any more.
         """
         results = [self._apply_one(entry) for entry in entries]
         self.changelog.wake()
@@ -61,17 +49,17 @@ class Machine:
         return results
 
     def freeze(self) -> FrozenState:
-        """The state of this moment; what is applied later does not change it."""
+        """Return a point-in-time snapshot that later entries do not change."""
         return self.state.freeze()
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Become the state frozen at `index`; followers of changes are told that there is a gap.
+        """Replace the state with a snapshot taken at `index`. Event subscribers see a gap.
 
-        It may be an earlier state than the present one, which was wrong: what is applied again is not told again.
+        The snapshot may be older than a diverged state that it replaces. Entries applied again are not published again.
 
         Raises:
-            ValueError: `chunks` are no whole state of that index and term; nothing was changed.
-            SnapshotTooNew: a newer program wrote them.
+            ValueError: `chunks` is not a complete snapshot of that index and term. Nothing was changed.
+            SnapshotTooNew: A newer version wrote the snapshot.
         """
         self.state.restore(index, term, chunks)
         self.changelog.skip(max(index, self.changelog.last_index))
@@ -80,7 +68,7 @@ class Machine:
             listener(index)
 
     def _apply_one(self, entry: Entry) -> Result | None:
-        told = entry.index <= self.changelog.last_index  # by a state that was replaced since
+        told = entry.index <= self.changelog.last_index  # by a state that has since been replaced
         if entry.kind != COMMAND:
             self.state.advance(entry.index, entry.term)
             if not told:

@@ -1,8 +1,4 @@
-"""Who belongs to the cluster: asked at any replica, answered and changed by the leader.
-
-Owns: the link call ``members``, what a member looks like to people, and changes that need the leader out of the way.
-Must not know: HTTP, or which changes are allowed (`raft.changes`).
-"""
+"""List and change the Raft membership, and transfer leadership. Any replica forwards these requests to the leader."""
 
 from __future__ import annotations
 
@@ -24,16 +20,16 @@ from scheduler.proposals import Proposals, decoded, seconds
 
 MEMBERS = "members"
 LOOK_S = 1.0
-"""How long a look waits for the leader; after that the asked replica tells what it knows itself."""
+"""How long a listing waits for the leader before falling back to this replica's own view."""
 CHANGE_S = 6.0
 
 
 class Look(Struct, frozen=True, array_like=True, tag="ls"):
-    """Tell who belongs to the cluster."""
+    """List the members."""
 
 
 class Add(Struct, frozen=True, array_like=True, tag="add"):
-    """Take in replica `id`, reached at `address`."""
+    """Add replica `id` at `address`."""
 
     id: ReplicaId
     address: Annotated[str, Meta(min_length=3, max_length=262, pattern=ADDRESS_PATTERN)]
@@ -41,19 +37,19 @@ class Add(Struct, frozen=True, array_like=True, tag="add"):
 
 
 class Remove(Struct, frozen=True, array_like=True, tag="remove"):
-    """Go on without replica `id`."""
+    """Remove replica `id`."""
 
     id: str
 
 
 class Promote(Struct, frozen=True, array_like=True, tag="promote"):
-    """Let a replica that was added as a learner vote."""
+    """Promote a learner to a voter."""
 
     id: str
 
 
 class Transfer(Struct, frozen=True, array_like=True, tag="transfer"):
-    """Hand leadership over to `id`; "" = to whoever can take it soonest."""
+    """Transfer leadership to `id`, or to the most up-to-date voter if `id` is ""."""
 
     id: str
 
@@ -62,7 +58,7 @@ Wish = Look | Add | Remove | Promote | Transfer
 
 
 class MembersCall(Struct, frozen=True, array_like=True):
-    """What the leader is asked for, how long it may take, and in which term it leads (`forwarding.ProposeCall`)."""
+    """A membership operation for the leader, with a timeout and the term that the sender knows."""
 
     wish: Wish
     timeout_ms: int
@@ -70,16 +66,16 @@ class MembersCall(Struct, frozen=True, array_like=True):
 
 
 class Member(Struct, frozen=True):
-    """One member as the leader sees it; elsewhere without `match_index`, `lag_entries` and `heard_ms`.
+    """One member. Only the leader fills in `match_index`, `lag_entries` and `heard_ms`.
 
     Attributes:
-        store: which one counts under this name; "" while it is awaited.
-        role: leader, voter, learner; joining on the way to a voter, when the old voters are needed as before; observer
-            for a learner that stays one; awaited for one that never came.
-        address: where it is dialled.
-        match_index: up to where it has the leader's log on disk.
-        lag_entries: how many entries it lacks.
-        heard_ms: since its last answer.
+        store: The ID of the member's log store, or "" until it has connected.
+        role: leader, voter, learner, joining or leaving (during joint consensus), observer (a permanent learner) or
+            awaited (never connected).
+        address: The peer address.
+        match_index: The last log index that it has stored durably.
+        lag_entries: How many entries it is behind the leader.
+        heard_ms: Time since its last response.
     """
 
     id: str
@@ -92,7 +88,7 @@ class Member(Struct, frozen=True):
 
 
 class Membership(Struct, frozen=True):
-    """Everybody, and which cluster it is; `index` is the entry that says so."""
+    """The cluster's identity and members. `index` is the log index of this configuration."""
 
     cluster: str
     generation: int
@@ -106,14 +102,14 @@ _membership_decoder = msgspec.msgpack.Decoder(Membership)
 
 
 class Members:
-    """The door to the membership from this replica.
+    """Run membership operations through the leader.
 
     Args:
-        node: this replica's id.
-        driver: its consensus.
-        door: finds the leader.
-        address: where a replica is reached, as this one knows.
-        now_ns: the driver's clock.
+        node: This replica's ID.
+        driver: The local Raft driver.
+        proposer: Forwards requests to the leader.
+        address: Returns a replica's address as known locally.
+        now_ns: The driver's clock.
     """
 
     def __init__(
@@ -126,7 +122,7 @@ class Members:
         self._now_ns = now_ns
 
     async def show(self) -> Membership:
-        """All members; as this replica has them when no leader answers."""
+        """List the members. Falls back to the local view if no leader responds."""
         try:
             answer = await self._ask(Look(), LOOK_S)
         except SkerryError:
@@ -134,31 +130,29 @@ class Members:
         return _membership_decoder.decode(answer.result)
 
     async def change(self, wish: Add | Remove | Promote) -> int:
-        """Have the leader change who belongs to the cluster; returns the entry since which it is so.
+        """Add, remove or promote a member, and return the log index of the change.
 
         Raises:
-            MembershipRefused: a rule speaks against it.
-            NotLeader, NoQuorum, OutcomeUnknown: as for any write.
+            SkerryError: The change is not allowed, or failed like any other write.
         """
         return (await self._ask(wish, CHANGE_S)).index
 
     async def transfer(self, to: str) -> str:
-        """Have the leader hand over; returns who leads then.
+        """Transfer leadership and return the new leader.
 
         Raises:
-            MembershipRefused: `to` cannot lead.
-            NotLeader, NoSuccessor: nothing changed.
+            SkerryError: `to` is not a voter, or the transfer failed and nothing changed.
         """
         leader = self._driver.leader
         if leader is None:
-            raise NotLeader("there is no leader to hand over", hint="see `skerry status`", leader=None)
+            raise NotLeader("cannot transfer leadership: there is no leader", hint="see `skerry status`", leader=None)
         if leader == self._node:
             return await self._hand_over(to)
         body = forwarding.encode_call(MembersCall(Transfer(to), int(CHANGE_S * 1000), self._door.term))
         return (await self._door.ask(leader, MEMBERS, body, CHANGE_S)).result.decode()
 
     async def serve(self, body: bytes) -> bytes:
-        """Answer the link call ``members``."""
+        """Handle the ``members`` RPC."""
         try:
             call = decoded(_call_decoder.decode, body)
             self._door.check_term(call.term)
@@ -167,10 +161,10 @@ class Members:
             answer = forwarding.refusal(error)
         return forwarding.encode_answer(answer)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _ask(self, wish: Wish, timeout_s: float) -> Answer:
-        """Have the leader carry `wish` out, wherever it is."""
+        """Run `operation` on the leader."""
         in_doubt = False
 
         async def attempt(leader: str, left_s: float) -> Answer:
@@ -183,16 +177,16 @@ class Members:
                 return await self._door.ask(leader, MEMBERS, body, left_s)
             except SkerryError as error:
                 if before and isinstance(wish, Remove) and error.code == "no-such-member":
-                    return Answer(0, 0, b"", None)  # an attempt whose end was not seen has removed it
+                    return Answer(0, 0, b"", None)  # an earlier attempt with an unknown outcome removed it
                 in_doubt = before or error.outcome == "unknown"
                 raise
 
         return await self._door.through_leader(attempt, timeout_s, writes=not isinstance(wish, Look))
 
     async def _do(self, wish: Wish, timeout_s: float) -> Answer:
-        """Carry `wish` out here; raises NotLeader elsewhere than at the leader."""
+        """Run `operation` locally. Raises NotLeader on a follower."""
         if self._driver.leader != self._node:
-            raise NotLeader(f"{self._node} does not lead", hint="ask again shortly", leader=self._driver.leader)
+            raise NotLeader(f"{self._node} is not the leader", hint="retry shortly", leader=self._driver.leader)
         match wish:
             case Look():
                 return Answer(0, 0, msgspec.msgpack.encode(self._seen()), None)
@@ -203,14 +197,14 @@ class Members:
         return Answer(await self._driver.change_members(_change(wish), timeout_s=timeout_s), 0, b"", None)
 
     async def _make_way(self, leaving: str) -> None:
-        """A leader that is to go hands over first, so that writes see no election; who takes over removes it."""
+        """Transfer leadership before the leader is removed, to avoid an election. The new leader then removes it."""
         if leaving != self._node:
             return
         try:
             leader = await self._driver.hand_over()
         except NoSuccessor:
-            return  # then it removes itself, or learns why that cannot be
-        raise NotLeader(f"{self._node} hands over before it goes", hint="ask again shortly", leader=leader)
+            return  # it then removes itself, or Raft rejects the change
+        raise NotLeader(f"{self._node} transfers leadership before it is removed", hint="retry shortly", leader=leader)
 
     async def _hand_over(self, to: str) -> str:
         configuration = self._driver.core.configuration
@@ -218,7 +212,9 @@ class Members:
         if to == self._node:
             return to
         if to and to not in configuration.voters:
-            raise MembershipRefused("no-such-voter", f"{to} has no vote and cannot lead", hint="see `skerry member ls`")
+            raise MembershipRefused(
+                "no-such-voter", f"{to} is not a voter and cannot become leader", hint="see `skerry member ls`"
+            )
         if list(configuration.voters) == [self._node]:
             raise MembershipRefused(
                 "no-such-voter",
@@ -228,7 +224,7 @@ class Members:
         return await self._driver.hand_over(to or None)
 
     def _seen(self) -> Membership:
-        """The membership as this replica knows it."""
+        """Return the membership as this replica knows it."""
         core = self._driver.core
         configuration = core.configuration
         if configuration is None:
@@ -258,7 +254,7 @@ class Members:
 def _role(configuration: Configuration, replica: str) -> str:
     if replica in configuration.voters:
         settled = not configuration.outgoing or replica in configuration.outgoing
-        return "voter" if settled else "joining"  # until then the old voters are needed as before
+        return "voter" if settled else "joining"  # the old voters still count during joint consensus
     if replica in configuration.learners:
         return "observer" if replica in configuration.observers else "learner"
     return "leaving" if replica in configuration.outgoing else "awaited"

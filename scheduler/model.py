@@ -1,11 +1,7 @@
-"""Jobs, nodes and allocations: the words of the scheduler as checked data.
+"""The core data types: jobs, workloads, placement rules, node capacity and allocation states, with their limits.
 
-Owns: what the log carries of them, and the shapes that the API answers.  Field names are Kubernetes'
-own where the meaning is the same (``restartPolicy``, ``terminationGracePeriodSeconds``,
-``hostPort`` …); what only Skerry has is spelt in snake case.
-Must not know: HTTP, files, time, or how placement works.
-
-Units: CPU in millicores, memory in bytes, times in the unit their name ends with.
+Fields that mean the same as in Kubernetes have Kubernetes' names. Fields specific to Skerry use snake case. CPU is in
+millicores, memory in bytes, and times in the unit that their name ends with.
 """
 
 from __future__ import annotations
@@ -41,9 +37,9 @@ ResourceName = Annotated[
 ]
 
 EXTENDED_MAX = 16
-"""Named resources of one node, or of one job."""
+"""Maximum number of extended resources per node or job."""
 UNITS_MAX = 1_000_000_000
-"""Of one named resource."""
+"""Maximum amount of one extended resource."""
 REPLICAS_MAX = 100_000
 GANG_MAX = 256
 LABELS_MAX = 64
@@ -66,26 +62,26 @@ ENVIRONMENT_MAX = 256
 PORTS_MAX = 64
 JOB_FILE_BYTES_MAX = 256 << 10
 DEFAULT_POOL = "default"
-"""Of nodes and jobs that name none."""
+"""The pool of nodes and jobs that do not name one."""
 ALL_POOLS = "all"
-"""What a job says that may go to nodes of every pool."""
+"""The pool name that lets a job run in any pool."""
 POOL_LABEL = "skerry/pool"
-"""Every node has it; its value is the node's pool."""
+"""The label that holds each node's pool."""
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
-"""The one label of a namespace: its own name."""
+"""The only label of a namespace. Its value is the namespace's name."""
 OUT_OF_SERVICE = "skerry/out-of-service"
-"""A taint that says of a lost node: its machine is off."""
+"""The taint by which an operator asserts that a lost node is powered off."""
 LEAVING = "skerry/leaving"
-"""A taint of a node whose agent ends and stops its workloads: nothing new is placed there."""
+"""The taint of a node whose agent is shutting down and stopping its workloads."""
 DISK_PRESSURE = "skerry/disk-pressure"
 """A taint of a node whose disk is full."""
 
 
 Amount = Annotated[int, Meta(ge=0, le=1 << 60)]
-"""Of a resource; sums of two stay within int64."""
+"""A resource amount. The sum of two fits in int64."""
 PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 Extended = Annotated[dict[ResourceName, Annotated[int, Meta(ge=1, le=UNITS_MAX)]], Meta(max_length=EXTENDED_MAX)]
-"""Whole numbers of resources that only some nodes have, by name."""
+"""Extended resources: whole-number amounts by name."""
 
 
 class RestartPolicy(StrEnum):
@@ -97,7 +93,7 @@ class RestartPolicy(StrEnum):
 
 
 class TaintEffect(StrEnum):
-    """What a taint does to work that does not tolerate it."""
+    """The effect of a taint on workloads that do not tolerate it."""
 
     NO_SCHEDULE = "NoSchedule"
     PREFER_NO_SCHEDULE = "PreferNoSchedule"
@@ -105,7 +101,7 @@ class TaintEffect(StrEnum):
 
 
 class Taint(Struct, frozen=True, gc=False, array_like=True):
-    """Keeps work off a node; the same key may stand there once an effect."""
+    """Keeps workloads off a node. A node has at most one taint per key and effect."""
 
     key: LabelKey
     value: LabelValue
@@ -113,9 +109,9 @@ class Taint(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Toleration(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Which taints a job puts up with.  An empty key (with Exists) or effect stands for every one.
+    """The taints that a job tolerates. An empty key (with Exists) or an empty effect matches all.
 
-    ``Gt`` and ``Lt`` compare whole numbers: the taint's value is to be above, or below, `value`.
+    ``Gt`` and ``Lt`` match if the taint's value is an integer greater or less than `value`.
     """
 
     key: Annotated[str, Meta(pattern=rf"(^$(?!\n))|{LABEL_KEY_PATTERN}", max_length=KEY_MAX)] = ""
@@ -125,13 +121,13 @@ class Toleration(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     seconds: Annotated[int, Meta(ge=1, le=TOLERATION_S_MAX)] | UnsetType = field(
         default=UNSET, name="tolerationSeconds"
     )
-    """How long what runs there stays once the taint has come; unset = as long as it wants, and not written down."""
+    """How long a running workload may stay after the taint is added. Unset means forever, and is not encoded."""
 
 
 class Requirement(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """What a label is to be, as in Kubernetes' ``matchExpressions``.
+    """A condition on one label, as in Kubernetes' ``matchExpressions``.
 
-    ``NotIn`` and ``DoesNotExist`` hold where the label is missing; ``Gt`` and ``Lt`` compare whole numbers.
+    ``NotIn`` and ``DoesNotExist`` match if the label is missing. ``Gt`` and ``Lt`` compare integers.
     """
 
     key: LabelKey
@@ -140,51 +136,51 @@ class Requirement(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class NodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
-    """A set of nodes: those for which all of this holds; an empty term is no node at all."""
+    """Matches the nodes that meet all requirements. An empty term matches no node."""
 
     match_expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
     match_fields: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
-    """Of the node itself; there is one field, ``metadata.name``."""
+    """Requirements on node fields. Only ``metadata.name`` is supported."""
 
 
 class WeightedNodeTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Nodes that are preferred, and how strongly next to other preferences."""
+    """A preferred node term and its weight."""
 
     weight: Annotated[int, Meta(ge=1, le=100)]
     preference: NodeTerm
 
 
 class LabelSelector(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
-    """Which workloads are meant; an empty selector means all of them."""
+    """Selects workloads by label. An empty selector matches all."""
 
     match_labels: Annotated[dict[LabelKey, LabelValue], Meta(max_length=REQUIREMENTS_MAX)] = field(default_factory=dict)
     match_expressions: Annotated[tuple[Requirement, ...], Meta(max_length=REQUIREMENTS_MAX)] = ()
 
     def requirements(self) -> tuple[Requirement, ...]:
-        """All of it as requirements."""
+        """Return the whole selector as a tuple of requirements."""
         equal = [Requirement(key, "In", (value,)) for key, value in sorted(self.match_labels.items())]
         return (*equal, *self.match_expressions)
 
 
 class NeighbourTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
-    """Workloads in the same domain of `topology_key`.  No selector (None) means none of them."""
+    """Selects the workloads in the same `topology_key` domain. Without a label selector it matches none."""
 
     topology_key: LabelKey
     label_selector: LabelSelector | None = None
     namespaces: Annotated[tuple[Name, ...], Meta(max_length=TERMS_MAX)] = ()
     namespace_selector: LabelSelector | None = None
-    """With neither of the two it is about the workload's own namespace."""
+    """If neither this nor `namespaces` is set, the term applies to the workload's own namespace."""
 
 
 class WeightedNeighbourTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
-    """Neighbours that are preferred or better avoided, and how strongly."""
+    """A preferred pod affinity or anti-affinity term and its weight."""
 
     weight: Annotated[int, Meta(ge=1, le=100)]
     pod_affinity_term: NeighbourTerm
 
 
 class Neighbours(Struct, frozen=True, gc=False, array_like=True):
-    """A workload's rules about others: near which it has to be or would rather be, and from which apart."""
+    """A workload's required and preferred pod affinity and anti-affinity terms."""
 
     near: tuple[NeighbourTerm, ...] = ()
     apart: tuple[NeighbourTerm, ...] = ()
@@ -205,7 +201,7 @@ class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True
 
 
 class Limits(Struct, frozen=True, gc=False, array_like=True):
-    """What the cgroup enforces; 0 = no limit asked for."""
+    """The limits that the cgroup enforces. 0 means no limit."""
 
     cpu_millicores: Amount
     memory_bytes: Amount
@@ -213,7 +209,7 @@ class Limits(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Workload(Struct, frozen=True, gc=False, array_like=True):
-    """Everything a node needs to start one allocation; immutable bytes by hash in the state."""
+    """Everything a node needs to start one allocation."""
 
     job: str
     namespace: str
@@ -227,33 +223,33 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
     network: str = ""
     """host | none | bridge; empty: bridge where the node has one, else host."""
     container_ports: tuple[PortNumber, ...] = ()
-    """One for each of `ports`; empty: the same numbers."""
+    """One for each of `ports`, or empty if they equal the host ports."""
     protocols: tuple[str, ...] = ()
     """TCP | UDP, one for each of `ports`; empty: all TCP."""
-    run_s_max: Annotated[int, Meta(ge=0, le=ACTIVE_DEADLINE_S_MAX)] = 0
-    """How long one attempt may run; 0 = no bound."""
+    active_deadline_s: Annotated[int, Meta(ge=0, le=ACTIVE_DEADLINE_S_MAX)] = 0
+    """How long one attempt may run, or 0 for no limit."""
 
     def __post_init__(self) -> None:
-        """Raises ValueError if the fields contradict each other, so that what is read never does."""
+        """Raise ValueError if the port fields are inconsistent. This also runs on decoding."""
         count = len(self.ports)
         if len(self.protocols) not in (0, count) or len(self.container_ports) not in (0, count):
-            raise ValueError("protocols and container ports are one for each port, or none")
+            raise ValueError("protocols and container ports must be empty or have one entry per port")
         if count > 1 and len(dict.fromkeys(self.host_ports())) < count:
-            raise ValueError("a workload has each port once")
+            raise ValueError("a workload's ports must be unique")
 
     def host_ports(self) -> tuple[tuple[int, str], ...]:
-        """(number, protocol) of each of `ports`."""
+        """Return (number, protocol) for each host port."""
         protocols = self.protocols or ("TCP",) * len(self.ports)
         return tuple((number, protocol) for (_, number), protocol in zip(self.ports, protocols, strict=True))
 
 
 class Rules(Struct, frozen=True, gc=False, array_like=True):
-    """What a job asks of nodes and neighbours beyond `nodeSelector` and tolerations."""
+    """A job's labels, affinity and topology spread constraints."""
 
     labels: tuple[tuple[str, str], ...] = ()
-    """Of its workloads, by which other jobs' rules may mean them; sorted."""
+    """The sorted labels of its workloads, which other jobs' rules can select."""
     node_terms: tuple[NodeTerm, ...] | None = None
-    """Of which one has to hold; None asks for nothing."""
+    """Required node affinity: one term must match. None means no requirement."""
     node_preferences: tuple[WeightedNodeTerm, ...] = ()
     neighbours: Neighbours = Neighbours()
     spread: tuple[SpreadConstraint, ...] = ()
@@ -263,15 +259,15 @@ NO_RULES = Rules()
 
 
 class Update(Struct, frozen=True, gc=False, array_like=True):
-    """How allocations are replaced by those of a newer revision, or moved off a drained node (`scheduler.rollout`)."""
+    """How allocations are replaced during a rolling update or a drain."""
 
     unavailable_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
-    """Allocations that may be away at a time; 0 = any number: all are replaced at once."""
+    """How many allocations may be unavailable at a time. 0 replaces all at once."""
     ready_ms: Annotated[int, Meta(ge=0, le=1000 * MIN_READY_S_MAX)] = 0
-    """How long a new one has to have run before it counts as ready."""
+    """How long a new allocation must run before it counts as ready."""
     canary: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
     deadline_ms: Annotated[int, Meta(ge=0, le=1000 * PROGRESS_DEADLINE_S_MAX)] = 0
-    """How long a rollout may go without anything becoming ready; 0 = for ever."""
+    """How long a rollout may go without an allocation becoming ready, or 0 for no limit."""
     auto_rollback: bool = False
 
 
@@ -279,21 +275,21 @@ AT_ONCE = Update()
 
 
 class Timetable(Struct, frozen=True, gc=False, array_like=True):
-    """When a batch runs, over and over; without a schedule it runs once, as soon as there is room."""
+    """The schedule of a periodic batch job. With an empty schedule the job runs once."""
 
     schedule: str = ""
-    """Minute, hour, day, month and weekday, as crontab(5) has them."""
+    """Minute, hour, day, month and weekday, as in crontab(5)."""
     zone: str = "UTC"
-    """Of the tz database: whose hours are meant."""
+    """The time zone, by its tz database name."""
     overlap: Literal["Forbid", "Replace"] = "Forbid"
-    """When the last run has not ended: leave the new one out, or end the last one first."""
+    """If the previous run is still active: skip the new run (Forbid) or stop the previous one (Replace)."""
 
 
 ONCE = Timetable()
 
 
 class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
-    """A job file after its defaults and units are worked out; what SubmitJob carries."""
+    """A job with its defaults applied and units converted, as `SubmitJob` carries it."""
 
     workload: Workload
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)]
@@ -302,7 +298,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     pids: Amount
     restart_policy: RestartPolicy
     backoff_limit: Annotated[int, Meta(ge=-1, le=BACKOFF_LIMIT_MAX)]
-    """Failed attempts of one allocation before it stays failed; -1 = no bound."""
+    """How many failed attempts of one allocation are retried, or -1 for no limit."""
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     """Higher is placed first."""
     node_selector: tuple[tuple[str, str], ...] = ()
@@ -311,24 +307,24 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     rules: Rules = NO_RULES
     update: Update = AT_ONCE
     gpu_thousandths: Annotated[int, Meta(ge=0, le=1000 * GPUS_MAX)] = 0
-    """Whole GPUs, or less than one."""
+    """A whole number of GPUs, or a fraction of one."""
     preemption: Literal["PreemptLowerPriority", "Never"] = "PreemptLowerPriority"
-    """Whether work of lower priority has to go where there is no room otherwise."""
+    """Whether the job may preempt lower-priority allocations."""
     gang: bool = False
-    """All allocations that wait are placed by one plan, or none."""
-    timetable: Timetable = ONCE
+    """Place all pending allocations in one plan, or none."""
+    cron: Timetable = ONCE
     storage_bytes: Amount = 0
     extended: Extended = {}
     pool: str = DEFAULT_POOL
-    """Whose nodes it may go to; `ALL_POOLS` for every one."""
+    """The node pool, or `ALL_POOLS`."""
     profile: str = ""
-    """By which nodes are chosen; "": that of its namespace or the cluster."""
+    """The scheduling profile. Empty selects that of the namespace or the cluster."""
     available_min: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
-    """Allocations that preemption and drains have to leave available (`scheduler.state.budgets`)."""
+    """The disruption budget: how many allocations preemption and drains must leave available."""
 
     @property
     def stays_s(self) -> int:
-        """Of its tolerations that end, how long the shortest lasts (seconds); 0: none ends."""
+        """The shortest ``tolerationSeconds`` of the job, or 0 if it has none."""
         return min((each.seconds for each in self.tolerations if each.seconds is not UNSET), default=0)
 
 
@@ -341,31 +337,31 @@ class Gpus(Struct, frozen=True, gc=False, array_like=True):
 
 NO_GPUS = Gpus()
 GPU_LABEL = "skerry/gpu"
-"""Every node with GPUs has it; its value is their model."""
+"""The label that holds a node's GPU model."""
 
 
 class GpuShare(Struct, frozen=True, gc=False, array_like=True):
-    """What an attempt has of its node's GPUs."""
+    """The GPUs assigned to an attempt."""
 
     devices: tuple[int, ...]
-    """From 0 on."""
+    """Device indexes, starting at 0."""
     thousandths: int
-    """Of each."""
+    """The share of each device."""
 
 
 class Capacity(Struct, frozen=True, gc=False, array_like=True):
-    """Amounts: what a node offers, or what is booked of it (`scheduler.dimensions`)."""
+    """Resource amounts: a node's capacity, or a request."""
 
     cpu_millicores: Amount
     memory_bytes: Amount
     pids: Amount
     storage_bytes: Amount = 0
-    """Of its disk, for what workloads write there."""
+    """Ephemeral disk storage."""
     extended: Extended = {}
 
 
 class AllocationState(StrEnum):
-    """Life of one attempt, as committed (table in `scheduler.lifecycle`)."""
+    """The committed state of an attempt. `lifecycle.TRANSITIONS` lists the transitions."""
 
     PLACED = "placed"
     RUNNING = "running"
@@ -378,7 +374,7 @@ class AllocationState(StrEnum):
 
 
 class ExitReason(StrEnum):
-    """Why a workload ended, by the node's own evidence."""
+    """Why a workload exited, as its node observed it."""
 
     EXITED = "exited"
     SIGNALED = "signaled"
@@ -387,13 +383,13 @@ class ExitReason(StrEnum):
     START_FAILED = "start-failed"
     LOST = "lost"
     LEASE = "lease"
-    """Its node ended it because the node's lease had run out."""
+    """The node stopped it because the node's lease expired."""
     TIMEOUT = "timeout"
-    """Its node ended it because it had run for as long as it may."""
+    """The node stopped it because it exceeded its active deadline."""
 
 
 class Exit(Struct, frozen=True, gc=False):
-    """How a workload ended.  `code` and `signal` are None unless `status_known`."""
+    """How a workload exited. `code` and `signal` are None unless `status_known`."""
 
     code: int | None
     signal: int | None
@@ -403,19 +399,19 @@ class Exit(Struct, frozen=True, gc=False):
 
 
 class NodeState(StrEnum):
-    """Whether a node takes new work."""
+    """Whether a node accepts new allocations."""
 
     READY = "ready"
     CORDONED = "cordoned"
     DRAINING = "draining"
-    """Takes no new work, and what runs there moves away as far as its jobs allow."""
+    """Accepts no new allocations, and existing ones move away as their jobs' budgets allow."""
 
 
 def job_id(namespace: str, name: str) -> str:
-    """``namespace/name``, the key of a job."""
+    """Return a job's ID, ``namespace/name``."""
     return f"{namespace}/{name}"
 
 
 def allocation_id(namespace: str, name: str, index: int) -> str:
-    """``namespace/name.index``, the key of one slot of a job."""
+    """Return an allocation's ID, ``namespace/name.index``."""
     return f"{namespace}/{name}.{index}"

@@ -1,9 +1,3 @@
-"""Results of apply as bytes, for callers at another replica.
-
-Owns: their encoding.  Must not know: what a result means.  The changes are left out: every
-replica has them from its own apply.
-"""
-
 from __future__ import annotations
 
 from typing import Any
@@ -48,7 +42,7 @@ _tagged = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 
 
 def encode_result(result: Any) -> bytes:
-    """Bytes of a `Result` of any kind."""
+    """Encode a `Result` for a caller on another replica, without its changes: each replica derives those itself."""
     assert isinstance(result, Result), "only commands have results that are forwarded"
     return msgspec.msgpack.encode((type(result).__name__, result.for_caller()))
 
@@ -57,10 +51,10 @@ def decode_result(data: bytes) -> Result:
     """Inverse of `encode_result`.
 
     Raises:
-        OutcomeUnknown: the other replica's version answers in a way this one cannot read.
+        OutcomeUnknown: The result cannot be decoded, probably because the leader runs another version.
     """
     try:
         kind, raw = _tagged.decode(data)
         return _decoders[kind].decode(raw)
     except (*UNREADABLE, KeyError) as error:
-        raise OutcomeUnknown(f"the leader's answer cannot be read: {error}", hint="is it another version?") from None
+        raise OutcomeUnknown(f"cannot decode the leader's response: {error}", hint="check its version") from None

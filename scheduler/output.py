@@ -1,10 +1,7 @@
-"""Workload output, wherever the session of its node is held.
+"""Read workload logs through whichever replica has the node's session, and merge them across allocations.
 
-Owns: the link call ``session-logs`` and merging the output of a job's allocations.
-Must not know: HTTP, or where an agent keeps output.
-
-The replica that is asked need not hold the node's session: it then asks all others at once.
-Cursors are the agents' own, opaque; a job's cursor maps allocations to them.
+If this replica does not have the session, it queries all others in parallel. Cursors are opaque strings issued by the
+agents, one per allocation.
 """
 
 from __future__ import annotations
@@ -27,13 +24,13 @@ ANSWER_S = 2.0
 WAIT_MS_MAX = 30_000
 LINES_MAX = 10_000
 READERS_MAX = 256
-"""Calls for output served at once."""
+"""Maximum number of concurrent log reads."""
 ALLOCATIONS_MAX = 64
-"""Allocations of one job whose output is merged in one answer."""
+"""Maximum number of allocations merged into one response."""
 
 
 class LogsCall(Struct, frozen=True, array_like=True):
-    """Read output of `allocation` on `node` if you hold its session."""
+    """A request to read an allocation's logs, if the receiver has the session of `node`."""
 
     node: str
     allocation: str
@@ -43,7 +40,7 @@ class LogsCall(Struct, frozen=True, array_like=True):
 
 
 class LogsAnswer(Struct, frozen=True, array_like=True):
-    """`held` = the session is here; then either the reply or why not."""
+    """The response. `connected` says whether the replica has the session; if so, `reply` or `failure` is set."""
 
     held: bool
     reply: LogsReply | None = None
@@ -51,7 +48,7 @@ class LogsAnswer(Struct, frozen=True, array_like=True):
 
 
 class Line(Struct, frozen=True):
-    """One line of output of a named allocation; `t` Unix seconds."""
+    """One log line of an allocation. `t` is in Unix seconds."""
 
     t: float
     allocation: str
@@ -60,7 +57,10 @@ class Line(Struct, frozen=True):
 
 
 class Output(Struct, frozen=True):
-    """Lines in time order, where to go on, whether no more will come, and whether all written by now is read."""
+    """Merged log lines in time order, with the cursors to resume from.
+
+    `ended` means that no more lines will come. `current` means that everything written so far has been read.
+    """
 
     lines: list[Line]
     cursors: dict[str, str]
@@ -70,18 +70,18 @@ class Output(Struct, frozen=True):
 
 
 class Session(Protocol):
-    """What is needed of a held session."""
+    """An agent session that can serve logs."""
 
     async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
-        """Ask the agent."""
+        """Request logs from the agent."""
         ...
 
 
 class Held(Protocol):
-    """What is needed of the sessions held here."""
+    """This replica's agent sessions."""
 
     def get(self, node: str) -> Session | None:
-        """The session of `node`."""
+        """Return the session of `node`, if any."""
         ...
 
 
@@ -90,13 +90,12 @@ _answer_decoder = msgspec.msgpack.Decoder(LogsAnswer)
 
 
 class OutputReader:
-    """Reads output through whichever replica holds the session.
+    """Read logs through the replica that has the node's session.
 
     Args:
-        node: this replica's id.
-        others: ids of the other replicas, asked anew for every call.
-        held: the sessions held here.
-        peers: links to the others.
+        others: Returns the IDs of the other replicas.
+        sessions: This replica's sessions.
+        peers: The transport to the other replicas.
     """
 
     def __init__(self, *, others: Callable[[], Sequence[str]], held: Held, peers: Peers) -> None:
@@ -106,7 +105,7 @@ class OutputReader:
         self._readers = 0
 
     async def serve(self, body: bytes) -> bytes:
-        """Answer the call ``session-logs``; raises BadCall."""
+        """Handle the ``session-logs`` RPC. Raises BadRpc."""
         call = decoded(_call_decoder.decode, body)
         session = self._held.get(call.node)
         if session is None:
@@ -121,16 +120,16 @@ class OutputReader:
     async def read(
         self, nodes: Mapping[str, str], cursors: Mapping[str, str], *, lines_max: int, wait_ms: int
     ) -> Output:
-        """Output of the allocations of `nodes` (allocation to node), merged by time.
+        """Read the logs of the allocations in `nodes` (allocation to node), merged by time.
 
-        With nothing new anywhere the answer is held up to `wait_ms`, then empty.
+        If there are no new lines, wait up to `wait_ms` for some.
 
         Raises:
-            NodeUnreachable: of a single allocation, the node does not answer.
-            Overloaded: too many readers.
+            NodeUnreachable: A single allocation was requested and its node does not respond.
+            Overloaded: There are too many readers.
         """
         if self._readers >= READERS_MAX:
-            raise Overloaded("too many readers of output at once", hint="ask again later")
+            raise Overloaded("too many concurrent log readers", hint="retry later")
         self._readers += 1
         try:
             output = await self._round(nodes, cursors, lines_max, 0)
@@ -175,7 +174,7 @@ class OutputReader:
             for task in asking:
                 task.cancel()
         raise NodeUnreachable(
-            f"no replica that answers holds a session of node {call.node}", hint="is its agent running?", node=call.node
+            f"no reachable replica has a session with node {call.node}", hint="is its agent running?", node=call.node
         )
 
     async def _ask(self, peer: str, body: bytes, timeout_s: float) -> LogsAnswer:
@@ -186,12 +185,12 @@ class OutputReader:
 
 
 async def _until_lines(tasks: Sequence[asyncio.Future[LogsReply]]) -> None:
-    """Wait until all are done, or one of them has lines (a follower wants them now)."""
+    """Wait until all tasks are done or one has lines, so that a client following the logs gets them promptly."""
     pending = set(tasks)
     while pending:
         done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         if any(task.exception() is None and task.result().lines for task in done):
-            if pending:  # the others have this long to be in the same answer
+            if pending:  # give the others a moment to join this response
                 await asyncio.wait(pending, timeout=0.02)
             return
 

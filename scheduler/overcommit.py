@@ -1,13 +1,3 @@
-"""Overcommit: how much more than it has a node offers to requests.
-
-Owns: the factors, their bounds, how people write them, and what they make of a node's capacity.
-Must not know: pools, or what is booked.
-
-Factors are whole hundredths, so that every replica works out the same.  Only what workloads seldom use up, and what can
-be shared out again while they run, is overcommitted: processor time and memory.  A process id, a port, a GPU or a byte
-on the disk is there, or it is not.
-"""
-
 from __future__ import annotations
 
 import re
@@ -16,38 +6,41 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.quantities import UnitError
 from scheduler.model import Capacity
-from scheduler.units import UnitError
 
 CPU_PERCENT_MAX: Final = 1000
 MEMORY_PERCENT_MAX: Final = 200
-"""Twice what there is: beyond that, workloads have to end that use half of what they asked for."""
+"""Beyond twice the physical memory, workloads that use only half of their request would be OOM-killed."""
 CpuPercent = Annotated[int, Meta(ge=100, le=CPU_PERCENT_MAX)]
 MemoryPercent = Annotated[int, Meta(ge=100, le=MEMORY_PERCENT_MAX)]
 
 _MOST: Final = {"cpu": CPU_PERCENT_MAX, "memory": MEMORY_PERCENT_MAX}
 _FACTOR: Final = re.compile(r"([0-9]{1,4})(?:\.([0-9]{1,2}))?", re.A)
 _OFFERED_MAX: Final = 1 << 60
-"""Of one resource of a node; sums of two stay within int64."""
+"""Upper bound per node and resource, so that the sum of two fits in int64."""
 
 
 class Overcommit(Struct, frozen=True, array_like=True):
-    """How much a node offers for each hundred that it has."""
+    """A pool's overcommit factors, in whole percent so that every replica computes the same result.
+
+    Only CPU and memory can be overcommitted, because workloads rarely use all they request of them.
+    """
 
     cpu_percent: CpuPercent = 100
     memory_percent: MemoryPercent = 100
 
     def offered(self, capacity: Capacity) -> Capacity:
-        """What may be booked on a node with this capacity; parts of a millicore or byte are left out."""
+        """Return the allocatable capacity of a node with this physical capacity, rounded down."""
         cpu, memory = self.times(capacity.cpu_millicores, capacity.memory_bytes)
         return replace(capacity, cpu_millicores=cpu, memory_bytes=memory)
 
     def times(self, cpu_millicores: int, memory_bytes: int) -> tuple[int, int]:
-        """The same of the two amounts alone."""
+        """Apply the factors to a CPU amount and a memory amount."""
         return _times(cpu_millicores, self.cpu_percent), _times(memory_bytes, self.memory_percent)
 
     def shown(self) -> dict[str, str]:
-        """The factors, as `parse_factor` reads them."""
+        """Return the factors in the form that `parse_factor` reads."""
         return {"cpu": format_factor(self.cpu_percent), "memory": format_factor(self.memory_percent)}
 
 
@@ -55,16 +48,16 @@ NO_OVERCOMMIT: Final = Overcommit()
 
 
 def parse_factor(resource: str, text: str) -> int:
-    """A factor of ``cpu`` or ``memory`` in hundredths: ``1.5`` → 150.
+    """Parse a ``cpu`` or ``memory`` factor into percent: ``1.5`` → 150.
 
     Raises:
-        UnitError: no number of at most two decimals, or out of bounds.
+        UnitError: The text is not a number with at most two decimals, or is out of range.
     """
     most = _MOST[resource]
     hint = f"write a factor from 1 (no overcommit) to {format_factor(most)}, such as 1.5"
     match = _FACTOR.fullmatch(text)
     if match is None:
-        raise UnitError(f"{text[:32]!r} is no factor with at most two decimals", hint)
+        raise UnitError(f"{text[:32]!r} is not a factor with at most two decimals", hint)
     whole, decimals = match.groups(default="")
     percent = int(whole) * 100 + int(decimals.ljust(2, "0") or 0)
     if not 100 <= percent <= most:
@@ -73,7 +66,7 @@ def parse_factor(resource: str, text: str) -> int:
 
 
 def format_factor(percent: int) -> str:
-    """Shortest spelling: 150 → ``1.5``, 100 → ``1``."""
+    """Format a factor: 150 → ``1.5``, 100 → ``1``."""
     return f"{percent / 100:g}"
 
 

@@ -1,15 +1,10 @@
-"""Letting pass together what comes in quick succession.
-
-Owns: when.  Must not know: what passes.
-"""
-
 from __future__ import annotations
 
 import asyncio
 
 
 class Pace:
-    """The first passes at once; who comes within `apart_s` after it waits until then, and passes with the others."""
+    """Let the first caller through at once, and release later callers in batches, at most once per `interval_s`."""
 
     def __init__(self, apart_s: float) -> None:
         self._apart_s = apart_s
@@ -17,7 +12,7 @@ class Pace:
         self._opens: asyncio.Event | None = None
 
     async def wait(self) -> None:
-        """Return when it is time."""
+        """Wait for the next release."""
         if self._opens is None:
             loop = asyncio.get_running_loop()
             now_s = loop.time()
@@ -29,6 +24,6 @@ class Pace:
         await self._opens.wait()
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
-        assert self._opens is not None, "opened by who waits first"
+        assert self._opens is not None, "the first waiter creates the event"
         self._opens.set()
         self._opens, self._next_s = None, loop.time() + self._apart_s

@@ -1,22 +1,22 @@
-"""Placing what waits: the loop that every replica runs for the work that is its own.
+"""The scheduling worker, which runs on every replica and places the pending allocations of the jobs in its shards.
 
-Owns: when to draft placements, what is in flight, and when to try a refused one again.
-Must not know: how a node is chosen (`scheduler.engine`), consensus, or time but the clock given.
+The loop is level-triggered: each pass plans from the whole committed state, so lost or duplicate wake-ups are harmless.
+Up to `PLANS_MAX` plans are in flight, and their placements count as allocated while the next plan is made. Safety rests
+on apply, which checks every placement again. A rejected placement is planned again, with exponential backoff from the
+third rejection on.
 
-Level-triggered: each turn drafts from the whole committed state, so a wake-up that is lost or
-doubled costs nothing.  Up to `PLANS_MAX` plans are in flight; what they place is booked on top
-of the state while the next is drafted and never proposed twice at once.  Safety rests on apply,
-which re-checks every placement; a refused one is drafted anew, and from the third refusal on it
-backs off 1 s · 2ⁿ, at most 30 s.
+A job belongs to the owner of its ID on the hash ring. The leader also takes the jobs whose owner is missing or dead. If
+two replicas place the same attempt, apply rejects the second.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from cluster.bell import Bell
+from cluster.log import Logger
 from raft.errors import SkerryError
 from scheduler.commands import Placement, Plan
 from scheduler.errors import JobError
@@ -24,17 +24,18 @@ from scheduler.proposals import Applied
 from scheduler.state.results import PlanResult, Refusal
 
 DECISIONS = 16
-"""In one look at what waits.  It holds the event loop for about half a millisecond, whatever the clock says:
-the engine counts what takes longer as several (`engine.turn`, `drafting`, `drafts`)."""
+"""Decisions per planner call, which blocks the event loop for about half a millisecond. The planner counts an expensive
+decision as several.
+"""
 PLACEMENTS_MAX = 48
-"""In one plan, made in several looks; applying it holds the event loop of every replica for 1 to 2 ms."""
+"""Placements per plan. Applying a plan blocks every replica's event loop for 1 to 2 ms."""
 PLANS_MAX = 4
-"""Plans in flight."""
+"""Maximum number of plans in flight."""
 PROPOSE_S = 10.0
 DOUBT_S = 30.0
-"""How long a plan of unknown fate stays booked."""
+"""How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
-"""Look again after this long even when nothing woke us."""
+"""Maximum sleep without a wake-up."""
 REFUSALS_FREE = 3
 BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
@@ -45,7 +46,7 @@ Key = tuple[str, int]
 
 
 class Drafted(Protocol):
-    """What the engine hands back."""
+    """The result of one planner call."""
 
     @property
     def placements(self) -> tuple[Placement, ...]:
@@ -54,47 +55,39 @@ class Drafted(Protocol):
 
     @property
     def more(self) -> bool:
-        """Whether the limit was reached before everything that waits was looked at."""
+        """Whether the limit was reached before all pending allocations were examined."""
         ...
 
     @property
     def ring_epoch(self) -> int:
-        """Epoch of the owners they were drafted under."""
+        """The shard ownership epoch that the placements were planned under."""
         ...
 
 
 class Engine(Protocol):
-    """What the placer asks of state and engine."""
+    """What the worker needs from the planner and the state."""
 
     def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Drafted:
-        """Place what is due, with `in_flight` booked on top, leaving out `in_flight` and `skip`."""
+        """Place due allocations other than `in_flight` and `skip`, counting `in_flight` as allocated."""
         ...
 
     def next_due_s(self) -> float | None:
-        """Seconds until the earliest restart back-off ends; None without one."""
+        """Return the seconds until the earliest restart backoff ends, or None."""
         ...
 
     def is_placed(self, key: Key) -> bool:
-        """Whether the committed state has this attempt already."""
-        ...
-
-
-class Log(Protocol):
-    """The part of a logger that is used."""
-
-    def warning(self, event: str, **fields: Any) -> Any:
-        """Say that something is odd."""
+        """Return whether this attempt is already committed."""
         ...
 
 
 class Backoffs:
-    """Refusals by attempt, and until when an attempt that was refused often is left alone."""
+    """Per-attempt rejection counts and backoff deadlines."""
 
     def __init__(self) -> None:
         self._refused: dict[Key, tuple[int, float]] = {}
 
     def refused(self, key: Key, now_s: float) -> float:
-        """Count one more refusal; returns the pause in seconds (0 for the first two)."""
+        """Count a rejection and return the backoff in seconds, which is 0 for the first two."""
         count = self._refused.pop(key, (0, 0.0))[0] + 1
         pause_s = 0.0
         if count >= REFUSALS_FREE:
@@ -109,24 +102,24 @@ class Backoffs:
         self._refused.pop(key, None)
 
     def waiting(self, now_s: float) -> frozenset[Key]:
-        """Attempts to leave alone now."""
+        """Return the attempts that are backing off."""
         return frozenset(key for key, (_, until_s) in self._refused.items() if until_s > now_s)
 
     def next_s(self, now_s: float) -> float | None:
-        """Seconds until the next back-off ends."""
+        """Return the seconds until the next backoff ends, or None."""
         return min((until_s - now_s for _, until_s in self._refused.values() if until_s > now_s), default=None)
 
 
 class Placer:
-    """A replica's placement loop.
+    """The loop that makes plans and proposes them.
 
     Args:
-        node: this replica's id, named in every plan as who decided it.
-        engine: drafts placements from the committed state.
-        propose: commits a plan and returns once it is applied here; raises SkerryError.
-        now_s: monotonic seconds.
-        wall_ms: Unix milliseconds, for people.
-        quarantine: takes a job out of the queue when planning fails on it. Without it the error ends `run`.
+        node: This replica's ID, recorded in every plan.
+        engine: Plans placements against the committed state.
+        propose: Commits a plan and waits until it is applied locally. Raises SkerryError.
+        now_s: Monotonic seconds.
+        wall_ms: Unix milliseconds, for display only.
+        quarantine: Takes a job out of the queue when planning fails on it. Without it the error ends `run`.
     """
 
     def __init__(
@@ -137,7 +130,7 @@ class Placer:
         propose: Callable[[Plan, float], Awaitable[Applied]],
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
-        log: Log,
+        log: Logger,
         quarantine: Callable[[JobError], Awaitable[None]] | None = None,
     ) -> None:
         self._node = node
@@ -154,11 +147,11 @@ class Placer:
 
     @property
     def in_flight(self) -> int:
-        """Placements proposed and not yet decided."""
+        """The number of proposed placements whose outcome is not known yet."""
         return len(self._in_flight)
 
     def wake(self) -> None:
-        """Something changed: look again."""
+        """Trigger a scheduling pass."""
         self._woken.ring()
 
     async def run(self) -> None:
@@ -168,14 +161,14 @@ class Placer:
                 if self._plans < PLANS_MAX and (plan := await self._draft()) is not None:
                     self._plans += 1
                     group.create_task(self._carry(plan), name="plan")
-                    await asyncio.sleep(0)  # the plan is on its way before the next is drafted
+                    await asyncio.sleep(0)  # send this plan before making the next
                 else:
                     await self._idle()
 
     async def _draft(self) -> Plan | None:
-        """What can be placed now and fits into one plan, if anything; other work gets through between looks.
+        """Build one plan, or return None if nothing can be placed. Yields to the event loop between planner calls.
 
-        What was found does not wait for a long queue in which a look finds nothing more.
+        Stops early once a call finds nothing more, so that a long queue does not delay the placements already found.
         """
         placements: list[Placement] = []
         ring_epoch = 0
@@ -194,7 +187,7 @@ class Placer:
                 key = (placement.allocation, placement.attempt)
                 assert key not in self._in_flight, f"{key} is in flight already"
                 self._in_flight[key] = placement
-            ring_epoch = ring_epoch if placements else draft.ring_epoch  # of the first look, which knew least
+            ring_epoch = ring_epoch if placements else draft.ring_epoch  # keep the oldest epoch
             placements += draft.placements
             if not draft.more or len(placements) >= PLACEMENTS_MAX or (placements and not draft.placements):
                 break
@@ -210,15 +203,15 @@ class Placer:
         await self._woken.wait(timeout_s)
 
     async def _carry(self, plan: Plan) -> None:
-        """Propose `plan` and take note of what became of it."""
+        """Propose `plan` and record its outcome."""
         try:
             applied = await self._propose(plan, PROPOSE_S)
         except SkerryError as error:
             self._log.warning("a plan was not committed", code=error.code, why=error.message, outcome=error.outcome)
-            if error.outcome == "unknown":  # it may still be applied: keep it booked for a while
+            if error.outcome == "unknown":  # it may still be applied, so keep it in flight for a while
                 await self._until_placed(plan)
             self._settle(plan, ())
-            await asyncio.sleep(BACKOFF_FIRST_S / 10)  # not a tight loop while overloaded or without a quorum
+            await asyncio.sleep(BACKOFF_FIRST_S / 10)  # avoid a tight loop while overloaded or without a quorum
         else:
             result = applied.result
             self._settle(plan, result.refused if isinstance(result, PlanResult) else ())
@@ -227,9 +220,9 @@ class Placer:
             self.wake()
 
     async def _until_placed(self, plan: Plan) -> None:
-        """Wait until the state has all of `plan`; after `DOUBT_S` its entry is as good as lost.
+        """Wait up to `UNKNOWN_OUTCOME_S` for all placements of `plan` to be committed.
 
-        Proposing the same attempt again is safe even then: apply refuses the later one.
+        Proposing the same attempts again afterwards is safe, because apply rejects duplicates.
         """
         ends_s = self._now_s() + DOUBT_S
         while self._now_s() < ends_s:
@@ -250,6 +243,6 @@ class Placer:
             pause_s = self._backoffs.refused(key, now_s)
             if pause_s:
                 self._log.warning(
-                    "a placement was refused again", allocation=key[0], node=refusal.node, code=refusal.code,
+                    "a placement was rejected again", allocation=key[0], node=refusal.node, code=refusal.code,
                     why=refusal.reason, pause_s=pause_s,
                 )  # fmt: skip

@@ -1,53 +1,31 @@
-"""Placing on every replica: the work that is its own, on its own arcs first.
-
-Owns: which jobs this replica places, when its state is fresh enough to draft from, and the parts
-that live as long as the replica does: placer and presence.
-Must not know: how a node is chosen, who owns what (`scheduler.state.shards`), or who decides that.
-
-A job belongs to the owner of its id on the ring.  What belongs to nobody, or to a replica that
-the leader does not count as live, is the leader's until the arcs have moved.  Two replicas that take
-the same attempt are no danger: apply refuses the second.
-"""
-
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Protocol
 
+from cluster.log import Logger
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler import evaluations
-from scheduler.commands import Command, Placement, Plan, QuarantineJob
-from scheduler.engine import Draft, Drafter
-from scheduler.engine.aside import LINE_MAX
+from scheduler.commands import Placement, Plan, QuarantineJob
+from scheduler.engine.aside import LONG_QUEUE_JOBS
+from scheduler.engine.drafts import Draft, Drafter
 from scheduler.errors import JobError
-from scheduler.placer import Key, Log, Placer
+from scheduler.placer import Key, Placer
 from scheduler.presence import Presence
-from scheduler.proposals import Applied, Consensus
+from scheduler.proposals import Applied, Consensus, Door
 from scheduler.roster import Roster
-from scheduler.state import PlanResult, State
+from scheduler.state import State
+from scheduler.state.results import PlanResult
 from scheduler.tally import Tally
 
 READY_S = 5.0
 RETRY_S = 0.1
 APPLIED_S = 10.0
-"""How long a committed plan may take to be applied here as well."""
-
-
-class Door(Protocol):
-    """What placing needs of `scheduler.proposals.Proposals`."""
-
-    async def propose(self, command: Command, *, timeout_s: float) -> Applied:
-        """Commit and apply, wherever the leader is."""
-        ...
-
-    async def barrier(self, *, timeout_s: float) -> int:
-        """A linearizable read point, applied here."""
-        ...
+"""How long a committed plan may take to be applied locally."""
 
 
 class StateEngine:
-    """Drafts against the committed state what `takes` says is ours; nothing while not `fresh`."""
+    """Run the planner on the jobs that `is_responsible` selects. Plans nothing unless `fresh` returns true."""
 
     def __init__(
         self,
@@ -70,7 +48,7 @@ class StateEngine:
         self._wall_ms = wall_ms
 
     def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Draft:
-        """See `scheduler.engine.drafts`."""
+        """Run the planner once. See `Engine.plan`."""
         if not self._fresh():
             return Draft((), (), more=False)
         try:
@@ -83,24 +61,24 @@ class StateEngine:
             raise
 
     def next_due_s(self) -> float | None:
-        """Seconds until the earliest restart back-off ends."""
+        """Return the seconds until the earliest restart backoff ends, or None."""
         due_ms = evaluations.next_due_ms(self._state)
         return None if due_ms is None else (due_ms - self._wall_ms()) / 1000
 
     def is_placed(self, key: Key) -> bool:
-        """Whether attempt `key` is committed."""
+        """Return whether attempt `key` is committed."""
         allocation = self._state.allocation(key[0])
         return allocation is None or int(allocation["attempt"]) >= key[1]
 
 
 class Placing:
-    """The placing side of one replica.
+    """Connect a replica's worker to Raft, shard ownership and node presence.
 
     Args:
-        node: this replica's id.
-        consensus: this replica's driver.
-        door: commits plans wherever the leader is.
-        now_s: monotonic seconds.
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        proposer: Commits plans through the leader.
+        now_s: Monotonic seconds.
         wall_ms: Unix milliseconds.
     """
 
@@ -114,7 +92,7 @@ class Placing:
         roster: Roster,
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
-        log: Log,
+        log: Logger,
     ) -> None:
         self._node = node
         self._consensus = consensus
@@ -149,43 +127,40 @@ class Placing:
 
     @property
     def in_flight(self) -> int:
-        """Placements proposed and not yet decided."""
+        """The number of proposed placements whose outcome is not known yet."""
         return self._placer.in_flight
 
     def absent(self) -> Sequence[str]:
-        """The nodes without a live session, which get no work."""
+        """Return the nodes without a session, which get no new allocations."""
         return self._presence.absent
 
     def takes(self, job: str) -> bool:
-        """Whether the job (``namespace/name``) is this replica's to place."""
+        """Return whether this replica schedules the job (``namespace/name``)."""
         owner = self._state.books.shards.owner(job)
         return owner == self._node or (self._live is not None and owner not in self._live)
 
     def count_live(self, live: tuple[str, ...] | None) -> None:
-        """The leader counts these replicas as live; None: this replica does not lead."""
+        """Set the replicas that the leader considers live. None means that this replica is not the leader."""
         if live != self._live:
             self._live = live
             self.wake()
 
     def sessions_told(self, replica: str, nodes: Sequence[str]) -> None:
-        """Another replica holds the sessions of these nodes."""
+        """Record the nodes that are connected to another replica."""
         self._presence.told(replica, nodes)
 
     def wake(self) -> None:
-        """There may be something to place."""
+        """Trigger a scheduling pass."""
         self._placer.wake()
 
     def applied(self, index: int) -> None:
-        """The state moved on: there may be something to place, unless nothing waits that is this replica's to place.
-
-        In a long queue that is not worth asking: whom others have to place makes way there.
-        """
+        """Wake the worker if one of this replica's jobs is pending. With a long queue, wake it without checking."""
         waiting = self._state.books.jobs.waiting
-        if waiting and (len(waiting) > LINE_MAX or any(map(self.takes, waiting))):
+        if waiting and (len(waiting) > LONG_QUEUE_JOBS or any(map(self.takes, waiting))):
             self.wake()
 
     def leader_changed(self) -> None:
-        """To be called with every change of role, term or leader: what is committed must be asked anew."""
+        """Handle a change of role, term or leader: pause planning until a read barrier succeeds."""
         self._fresh = False
         self._turned.set()
 
@@ -193,8 +168,8 @@ class Placing:
         """Place until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._presence.run(), name="presence")
-            group.create_task(self._freshen(), name="freshen")
-            group.create_task(self._placer.run(), name="placer")
+            group.create_task(self._freshen(), name="catch-up")
+            group.create_task(self._placer.run(), name="worker")
 
     async def quarantine(self, error: JobError) -> None:
         """Quarantine a job and wait until that is applied here. A failed commit is retried when the error recurs."""
@@ -206,7 +181,7 @@ class Placing:
             await asyncio.sleep(RETRY_S)
 
     async def _freshen(self) -> None:
-        """After each change of leader, apply everything committed until then before drafting again."""
+        """After each leader change, apply everything committed so far before planning again."""
         while True:
             self._turned.clear()
             if self._consensus.leader is not None:
@@ -222,7 +197,7 @@ class Placing:
             await self._turned.wait()
 
     async def _propose(self, plan: Plan, timeout_s: float) -> Applied:
-        """Commit a plan, and count what became of it."""
+        """Commit a plan and update the statistics."""
         began_s = self._now_s()
         try:
             applied = await self._commit(plan, timeout_s)
@@ -236,7 +211,7 @@ class Placing:
         return applied
 
     async def _commit(self, command: Plan | QuarantineJob, timeout_s: float) -> Applied:
-        """Commit a command and apply it here too: before that, its allocations would seem to wait still."""
+        """Commit a command and wait until it is applied locally. Until then its allocations still look pending."""
         applied = await self._door.propose(command, timeout_s=timeout_s)
         try:
             await self._consensus.wait_applied(applied.index, timeout_s=APPLIED_S)

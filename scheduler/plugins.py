@@ -1,42 +1,31 @@
-"""Finding the profiles that other packages bring.
-
-Owns: the entry point's name, loading, and telling what does not work.  Must not know: what a profile does.
-
-A package names its plugins under ``[project.entry-points."skerry.profiles"]``.  They are read once, when a replica
-starts; one that cannot be loaded is left out.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
 from time import perf_counter
 from types import SimpleNamespace
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
+from cluster.log import Logger
 from scheduler.engine import plugins
-from scheduler.engine.profiles import BUILT_IN, Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.engine.world import Profile
 
 GROUP: Final = "skerry.profiles"
 SLOW_S: Final = 0.1
 COMPLAINTS_MAX: Final = 16
-"""Different ones about a plugin that are logged; they may come with every placement."""
+"""Distinct errors logged per plugin. A broken plugin may fail on every placement."""
 
 
-class Log(Protocol):
-    """The part of a logger that is used."""
+def installed(log: Logger) -> Mapping[str, Profile]:
+    """Return the built-in scheduling profiles and those of installed plugins.
 
-    def warning(self, event: str, **fields: Any) -> Any:
-        """Say that something is odd."""
-        ...
-
-
-def installed(log: Log) -> Mapping[str, Profile]:
-    """All profiles by which this process can place."""
+    A package declares plugins under ``[project.entry-points."skerry.profiles"]``. One that fails to load is skipped.
+    """
     found = dict(BUILT_IN)
     for entry in sorted(entry_points(group=GROUP), key=lambda entry: (entry.name, entry.value)):
         if entry.name in found:
-            log.warning("a profile was left out, there is one of that name", profile=entry.name, plugin=entry.value)
+            log.warning("skipped a profile plugin with a duplicate name", profile=entry.name, plugin=entry.value)
             continue
         try:
             plugin = _timed(entry.load(), log, entry.name)
@@ -46,8 +35,10 @@ def installed(log: Log) -> Mapping[str, Profile]:
     return found
 
 
-def _timed(plugin: Any, log: Log, profile: str) -> Any:
-    """The functions of a plugin; the first slow answer of each is logged, as it may cost a leader its leadership."""
+def _timed(plugin: Any, log: Logger, profile: str) -> Any:
+    """Wrap a plugin's functions to log the first slow call of each. A slow plugin can cost the leader its
+    leadership.
+    """
 
     def timed(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         slow = False
@@ -62,7 +53,7 @@ def _timed(plugin: Any, log: Log, profile: str) -> Any:
                 if took_s > SLOW_S and not slow:
                     slow = True
                     log.warning(
-                        "a profile's plugin is slow; the whole replica waits for it", profile=profile, function=name,
+                        "a profile plugin is slow and blocks the replica", profile=profile, function=name,
                         took_ms=round(took_s * 1000),
                     )  # fmt: skip
 
@@ -72,12 +63,12 @@ def _timed(plugin: Any, log: Log, profile: str) -> Any:
     return SimpleNamespace(**{name: timed(name, each) for name, each in functions.items() if callable(each)})
 
 
-def _complaints(log: Log, profile: str) -> plugins.Tell:
+def _complaints(log: Logger, profile: str) -> plugins.Tell:
     told: dict[str, None] = {}
 
     def tell(what: str) -> None:
         if what not in told and len(told) < COMPLAINTS_MAX:
             told[what] = None
-            log.warning("a profile's plugin failed; placing goes on without its answer", profile=profile, why=what)
+            log.warning("a profile plugin failed; scheduling continues without its result", profile=profile, why=what)
 
     return tell

@@ -1,15 +1,3 @@
-"""Which nodes are reachable, as one replica knows it.
-
-Owns: when a node without a session counts as absent for new placements.  Must not know:
-leases, or placement.
-
-This is volatile knowledge of each replica, never committed: an absent node gets no new work from
-it, and what runs there is left alone.  A node has `ABSENT_S` to dial another replica after its
-session broke, and as long after a replica's start before that replica judges it.
-
-Of two replicas one asks the other and tells its own sessions by that; who was told lately does not ask.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -23,13 +11,16 @@ ABSENT_S = 6.0
 
 
 class Presence:
-    """One replica's view of the sessions of all.
+    """Track which nodes have a session with any replica.
+
+    This knowledge is local and never committed. A node without a session for `ABSENT_S` is absent: it gets no new
+    allocations, but those it has are left alone. Replicas exchange their session lists, so only one of each pair polls.
 
     Args:
-        roster: knows which sessions each replica holds.
-        registered: ids of the registered nodes, sorted.
-        now_s: monotonic seconds.
-        on_change: called when the absent nodes are others than before.
+        health: Queries the other replicas.
+        registered: Returns the sorted IDs of the registered nodes.
+        now_s: Monotonic seconds.
+        on_change: Called when the set of absent nodes changes.
     """
 
     def __init__(
@@ -46,7 +37,7 @@ class Presence:
         self._on_change = on_change
         self._seen_s: dict[str, float] = {}
         self._told_s: dict[str, float] = {}
-        """When each replica last said which sessions it holds."""
+        """When each replica last reported its sessions."""
         self._absent: tuple[str, ...] = ()
 
     @property
@@ -61,12 +52,12 @@ class Presence:
             await asyncio.sleep(POLL_S)
 
     def told(self, replica: str, nodes: Collection[str]) -> None:
-        """`replica` holds the sessions of these nodes now."""
+        """Record that `replica` has sessions with these nodes."""
         self._told_s[replica] = now_s = self._now_s()
         self._seen_s.update(dict.fromkeys(nodes, now_s))
 
     async def poll(self) -> None:
-        """Ask everyone who has not told by itself, and judge."""
+        """Query the replicas that have not reported recently, and update the absent nodes."""
         now_s = self._now_s()
         known = [replica for replica, told_s in self._told_s.items() if now_s - told_s < POLL_S / 2]
         for replica, nodes in (await self._roster.sessions(known=known, timeout_s=ANSWER_S)).items():

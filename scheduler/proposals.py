@@ -1,11 +1,8 @@
-"""Getting a command committed, and a read confirmed, from any replica.
+"""Commit commands and serve linearizable reads from any replica.
 
-Owns: finding the leader, forwarding to it over the replica links, asking again while a
-leader is elected, and honest outcomes.  Must not know: HTTP, sessions, or what a command does.
-
-Every command is idempotent at apply (by request id, attempt or sequence), so an attempt whose
-fate is unknown may be repeated through the next leader; only when the deadline passes does the
-caller learn ``outcome: unknown``.  While no attempt can have had an effect it is ``not-done``.
+A follower forwards proposals to the leader and retries across elections. Every command is idempotent at apply (by
+request ID, attempt or sequence number), so an attempt with an unknown outcome can be repeated through the next leader.
+If the deadline passes, the error has ``outcome: unknown``, or ``not-done`` when no attempt can have taken effect.
 """
 
 from __future__ import annotations
@@ -20,32 +17,44 @@ from msgspec import Struct
 from cluster.errors import PeerError
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, SkerryError
 from raft.messages import UNREADABLE
-from scheduler import forwarding
 from scheduler.barriers import Barriers
 from scheduler.commands import Command, encode
 from scheduler.errors import RefusedByState
-from scheduler.forwarding import Answer, ProposeCall, RemoteError, told
+from scheduler.forwarding import (
+    PROPOSE,
+    Answer,
+    ProposeCall,
+    RemoteError,
+    decode_answer,
+    decode_propose,
+    encode_answer,
+    encode_call,
+    refusal,
+    told,
+)
 
 WAITING_MAX = 4096
-"""Proposals, own and forwarded, that may wait here at once."""
+"""Maximum number of pending proposals, local and forwarded."""
 LEADERLESS_S = 1.5
-"""How long a call waits for somebody to lead: who runs out of time before he is answered is left in doubt."""
+"""How long a request waits for a leader. It is short so that the client gets a definite error before its own
+timeout.
+"""
 PAUSE_S = 0.025
 PAUSE_S_MAX = 0.2
-"""Between two tries while nothing announces another leader: twice as long each time."""
+"""Upper bound of the retry delay, which doubles until the leader changes."""
 TIMEOUT_S_MAX = 60.0
-"""Longest that a forwarded call may wait here."""
+"""Upper bound of a forwarded request's timeout."""
 
-#: Codes after which another try, perhaps at another replica, is right.
+# Error codes that call for a retry, possibly at another replica.
 TRY_AGAIN = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
 
 T = TypeVar("T")
 
 
 class Applied(Struct, frozen=True):
-    """A committed and applied command: where, and what the state answered.
+    """The log position and result of an applied command.
 
-    `in_doubt`: an earlier attempt of the same call may have been applied before.
+    `in_doubt` is true if an earlier attempt of the same request may have been applied too.
     """
 
     index: int
@@ -54,7 +63,7 @@ class Applied(Struct, frozen=True):
     in_doubt: bool = False
 
     def granted(self) -> Any:
-        """The state's answer to what has an effect each time that it is asked.  Raises RefusedByState."""
+        """Return the result, or raise CommandRejected if the state machine rejected the command."""
         result = self.result
         if result.code:
             raise RefusedByState(result.code, result.message, result.hint, in_doubt=self.in_doubt)
@@ -62,7 +71,7 @@ class Applied(Struct, frozen=True):
 
 
 class Committed(Protocol):
-    """Where a proposal was committed, and what apply answered."""
+    """The log position and result of a committed proposal."""
 
     @property
     def index(self) -> int:
@@ -76,12 +85,12 @@ class Committed(Protocol):
 
     @property
     def result(self) -> Any:
-        """What apply answered."""
+        """The result of applying the entry."""
         ...
 
 
 class Consensus(Protocol):
-    """What is needed of this replica's driver."""
+    """The subset of the Raft driver that the scheduler uses."""
 
     @property
     def leader(self) -> str | None:
@@ -89,15 +98,15 @@ class Consensus(Protocol):
         ...
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Committed:
-        """Commit and apply `data`, when this replica leads."""
+        """Commit and apply `data`. Leader only."""
         ...
 
     async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
-        """An index confirmed by a quorum round, begun within `wait_s`, and applied here, when this replica leads."""
+        """Return a locally applied index confirmed by a quorum round that starts within `wait_s`. Leader only."""
         ...
 
     async def read_point(self, *, timeout_s: float) -> int:
-        """A linearizable read point, applied here, whoever leads."""
+        """Wait for a linearizable read point to be applied locally. Works on any replica."""
         ...
 
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
@@ -106,22 +115,34 @@ class Consensus(Protocol):
 
 
 class Peers(Protocol):
-    """What is needed of the links."""
+    """The subset of the peer transport that the scheduler uses."""
 
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
-        """Ask replica `to`; raises SkerryError with an honest outcome."""
+        """Send an RPC to replica `to`. A SkerryError's outcome says whether it may have taken effect."""
+        ...
+
+
+class Door(Protocol):
+    """What other components need from `Proposals`."""
+
+    async def propose(self, command: Command, *, timeout_s: float) -> Applied:
+        """Commit and apply a command through the leader."""
+        ...
+
+    async def barrier(self, *, timeout_s: float) -> int:
+        """Wait for a linearizable read point to be applied locally, and return its index."""
         ...
 
 
 class Proposals:
-    """The door to the log from this replica.
+    """Propose commands and run read barriers, whichever replica is the leader.
 
     Args:
-        node: this replica's id.
-        consensus: its driver.
-        term: the driver's present term.
-        peers: links to the other replicas.
-        encode_result, decode_result: a result of apply as bytes, and back.
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        term: Returns the current Raft term.
+        peers: The transport to the other replicas.
+        encode_result, decode_result: The codec for apply results.
     """
 
     def __init__(
@@ -145,26 +166,26 @@ class Proposals:
         self._waiting_max = waiting_max
         self._changed = asyncio.Event()
         self._led: dict[asyncio.Timeout, str] = {}
-        """Attempts under way, each with its leader."""
+        """Running attempts, each with the leader it was sent to."""
         self._barriers = Barriers(self._confirm)
 
     @property
     def waiting(self) -> int:
-        """Proposals waiting here now."""
+        """The number of pending proposals."""
         return self._waiting
 
     @property
     def term(self) -> int:
-        """To be named in calls to the leader of now."""
+        """The term to send with requests to the current leader."""
         return self._term()
 
     def check_term(self, called: int) -> None:
-        """Raises NotLeader for a call that was held up until a later term; 0 = from an older program."""
+        """Raise NotLeader for a delayed request from another term. Older versions send 0, which is accepted."""
         if called not in (0, self._term()):
-            raise NotLeader("the call is of another term", hint="ask again shortly", leader=self._consensus.leader)
+            raise NotLeader("the request is from another term", hint="retry shortly", leader=self._consensus.leader)
 
     def leader_changed(self) -> None:
-        """To be called whenever role, term or known leader changed."""
+        """Handle a change of role, term or leader: abort the attempts sent to a former leader."""
         self._changed.set()
         self._changed = asyncio.Event()
         now = self._consensus.leader
@@ -177,24 +198,24 @@ class Proposals:
         await self._barriers.run()
 
     async def propose(self, command: Command, *, timeout_s: float) -> Applied:
-        """Commit and apply `command`, wherever the leader is.
+        """Commit and apply `command` through the leader.
 
         Raises:
-            NotLeader, NoQuorum, ProposalDropped: no leader took it in time; not done.
-            OutcomeUnknown: the deadline passed while its fate was open.
-            SkerryError: the leader refused (overloaded, log-full, disk-full); not done.
+            NotLeader, NoQuorum, ProposalDropped: No leader accepted it in time. It had no effect.
+            OutcomeUnknown: The deadline passed and it may have taken effect.
+            SkerryError: The leader rejected it (overloaded, log-full, disk-full). It had no effect.
         """
         data, in_doubt = encode(command), False
 
         async def attempt(leader: str, left_s: float) -> Applied:
             nonlocal in_doubt
-            before, in_doubt = in_doubt, True  # until it is known that this one was not done
+            before, in_doubt = in_doubt, True  # until this attempt is known to have had no effect
             try:
                 if leader == self._node:
                     done = await self._consensus.propose(data, timeout_s=left_s)
                     return Applied(done.index, done.term, done.result, before)
-                body = forwarding.encode_call(ProposeCall(data, int(left_s * 1000), self._term()))
-                answer = await self.ask(leader, forwarding.PROPOSE, body, left_s)
+                body = encode_call(ProposeCall(data, int(left_s * 1000), self._term()))
+                answer = await self.ask(leader, PROPOSE, body, left_s)
                 return Applied(answer.index, answer.term, self._decode_result(answer.result), before)
             except SkerryError as error:
                 in_doubt = before or error.outcome == "unknown"
@@ -204,32 +225,32 @@ class Proposals:
             return await self.through_leader(attempt, timeout_s)
 
     async def barrier(self, *, timeout_s: float) -> int:
-        """A linearizable read point: an index confirmed after this call, and applied here.
+        """Return a linearizable read point: an index confirmed after this call and applied locally.
 
         Raises:
-            NoQuorum, NotLeader: nobody could confirm in time.
+            NoQuorum, NotLeader: The read could not be confirmed in time.
         """
         return await self._barriers.wait(timeout_s=timeout_s)
 
     async def serve(self, method: str, body: bytes) -> bytes:
-        """Answer a forwarded ``propose``; it is never forwarded again."""
+        """Handle a forwarded ``propose`` RPC. It is never forwarded again."""
         try:
             answer = await self._serve_propose(body)
         except SkerryError as error:
-            answer = forwarding.refusal(error)
-        return forwarding.encode_answer(answer)
+            answer = refusal(error)
+        return encode_answer(answer)
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     async def _serve_propose(self, body: bytes) -> Answer:
-        call = decoded(forwarding.decode_propose, body)
+        call = decoded(decode_propose, body)
         self.check_term(call.term)
         with self._slot():
             applied = await self._consensus.propose(call.data, timeout_s=seconds(call.timeout_ms))
         return Answer(applied.index, applied.term, self._encode_result(applied.result), None)
 
     async def _confirm(self, timeout_s: float) -> int:
-        """One read point for all that wait, as soon as somebody leads."""
+        """Get one read point for a batch of readers, waiting for a leader if necessary."""
 
         async def attempt(_leader: str, left_s: float) -> int:
             return await self._consensus.read_point(timeout_s=left_s)
@@ -237,26 +258,28 @@ class Proposals:
         return await self.through_leader(attempt, timeout_s, writes=False)
 
     async def ask(self, leader: str, method: str, body: bytes, timeout_s: float) -> Answer:
-        """One forwarded call; raises what the other replica's answer says, or how it was not reached."""
+        """Send one RPC to the leader. Raises the leader's error or a transport error."""
         try:
             raw = await self._peers.request(leader, method, body, timeout_s=timeout_s)
         except PeerError as error:
             raise RemoteError(told(error)) from None
         try:
-            return forwarding.decode_answer(raw)
+            return decode_answer(raw)
         except UNREADABLE as error:
-            raise OutcomeUnknown(f"{leader} answered {method} with garbage: {error}", leader=leader) from None
+            raise OutcomeUnknown(f"{leader} sent a malformed {method} response: {error}", leader=leader) from None
 
     async def through_leader(
         self, attempt: Callable[[str, float], Awaitable[T]], timeout_s: float, *, writes: bool = True
     ) -> T:
-        """Try ``attempt(leader, seconds left)`` until it decides or the time is up; raises as `propose` does."""
+        """Retry ``attempt(leader, seconds_left)`` until it has a final result or time runs out. Raises like
+        `propose`.
+        """
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout_s
         last: SkerryError | None = None
         unknown = False
         changed, pause_s = self._changed, PAUSE_S
-        led_s = clock()  # when somebody was last known to lead, or the start
+        led_s = clock()  # when a leader was last known, or the start
         while (left_s := deadline - clock()) > 0:
             if changed is not self._changed:
                 changed, pause_s = self._changed, PAUSE_S
@@ -278,8 +301,8 @@ class Proposals:
             pause_s = min(2 * pause_s, PAUSE_S_MAX)
         if unknown:
             raise OutcomeUnknown(
-                f"not known within {timeout_s:g} s whether it took effect" + (f": {last.message}" if last else ""),
-                hint="ask again with the same request id",
+                f"the outcome is still unknown after {timeout_s:g} s" + (f": {last.message}" if last else ""),
+                hint="retry with the same request id",
                 leader=self._consensus.leader,
             ) from last
         raise last or NotLeader(
@@ -289,8 +312,8 @@ class Proposals:
         )
 
     async def _while_led(self, attempt: Awaitable[T], leader: str) -> T:
-        """Await `attempt`, but give it up (outcome unknown) once another leader is known."""
-        led = asyncio.timeout(None)  # `leader_changed` lets it run out
+        """Await `attempt`, but abort it with an unknown outcome once another leader is known."""
+        led = asyncio.timeout(None)  # `leader_changed` makes it expire
         self._led[led] = leader
         try:
             async with led:
@@ -314,7 +337,7 @@ class Proposals:
     def _slot(self) -> Iterator[None]:
         if self._waiting >= self._waiting_max:
             raise Overloaded(
-                f"{self._waiting} proposals wait at replica {self._node} already", hint="slow down and ask again"
+                f"replica {self._node} already has {self._waiting} pending proposals", hint="slow down and retry"
             )
         self._waiting += 1
         try:
@@ -324,19 +347,19 @@ class Proposals:
 
 
 class BadCall(SkerryError):
-    """Another replica sent a call that cannot be read."""
+    """Another replica sent a malformed RPC."""
 
     code = "bad-call"
 
 
 def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
-    """A forwarded call's body; raises BadCall."""
+    """Decode the body of a forwarded request. Raises BadRpc."""
     try:
         return decode(body)
     except UNREADABLE as error:
-        raise BadCall(f"a forwarded call cannot be read: {error}") from None
+        raise BadCall(f"malformed forwarded request: {error}") from None
 
 
 def seconds(timeout_ms: int) -> float:
-    """How long a forwarded call may take here."""
+    """Convert a forwarded request's timeout to seconds, capped at `TIMEOUT_S_MAX`."""
     return min(max(timeout_ms, 0) / 1000, TIMEOUT_S_MAX)

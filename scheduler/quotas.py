@@ -1,17 +1,12 @@
-"""Quotas as people write them: ``cpu=8``, ``memory=16Gi``, ``allocations=100``.
-
-Owns: reading and spelling the amounts of each dimension.  Must not know: who has a quota, or what one does.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from cluster.quantities import UnitError
 from scheduler.dimensions import STORAGE
 from scheduler.engine.shares import DIMENSIONS, in_order, is_dimension
 from scheduler.units import (
-    UnitError,
     format_cpu,
     format_gpu,
     format_memory,
@@ -25,31 +20,31 @@ AMOUNT_MAX: Final = 1 << 60
 
 
 def parse_amount(name: str, text: str) -> int:
-    """An amount of a dimension, 0 included.
+    """Parse the amount of a quota dimension. 0 is allowed.
 
     Raises:
-        UnitError: there is no such dimension, or this is no amount of it.
+        UnitError: The dimension is unknown or the amount is invalid.
     """
     if not is_dimension(name):
-        hint = f"use one of {', '.join(DIMENSIONS)}, or a named resource such as example.com/fpga"
+        hint = f"use one of {', '.join(DIMENSIONS)}, or an extended resource such as example.com/fpga"
         raise UnitError(f"there is no quota for {name[:80]!r}", hint=hint)
     return 0 if text == "0" else _PARSE.get(name, _parse_count)(text)
 
 
 def spelled(name: str, amount: int) -> str:
-    """As `parse_amount` reads it."""
+    """Format an amount in the form that `parse_amount` reads."""
     return _SPELL.get(name, str)(amount)
 
 
 def spelled_all(amounts: Mapping[str, int]) -> dict[str, str]:
-    """Every amount, in the order of the dimensions."""
+    """Format all amounts, in the standard order of the dimensions."""
     return {name: spelled(name, amount) for name, amount in in_order(amounts).items()}
 
 
 def _parse_count(text: str) -> int:
     count = whole_number(text)
     if count is None or not 0 <= count <= AMOUNT_MAX:
-        raise UnitError(f"{text[:80]!r} is no count", hint=f"write a whole number of at most {AMOUNT_MAX}")
+        raise UnitError(f"{text[:80]!r} is not a count", hint=f"write a whole number of at most {AMOUNT_MAX}")
     return count
 
 

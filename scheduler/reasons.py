@@ -1,6 +1,5 @@
-"""Why a job is as it is, in one line.
-
-Owns: the words.  Must not know: nodes one by one (`scheduler.explain`).
+"""Human-readable reasons: why a job is in its current state, which budgets block it, and why allocations were
+replaced.
 """
 
 from __future__ import annotations
@@ -21,25 +20,25 @@ from scheduler.state.views import counts as job_counts
 from scheduler.state.views import to_end
 
 NODES_NAMED: Final = 4
-ENDS: Final = {DISK_PRESSURE: "free room on the disk of {}", LEAVING: "start the agent of {} again"}
-"""What ends the taints that a node gives itself, by their key: they are in no configuration."""
+ENDS: Final = {DISK_PRESSURE: "free disk space on {}", LEAVING: "start the agent of {} again"}
+"""How to clear each taint that an agent sets automatically, by key."""
 
 
 def reason(
     state: State, job: JobRecord, row: int, nodes: dict[str, int], nearest: dict[str, Any] | None, now_ms: int,
     guarded: str = "", room: tuple[int, int] = (0, 0),
 ) -> str:  # fmt: skip
-    """One line.
+    """Summarise a job's scheduling state in one line.
 
     Args:
-        state: the applied state.
-        job: of which it is told.
-        row: the newest attempt of the allocation explained, -1 = none.
-        nodes: how many there are, fit, and fail each filter first, for that allocation.
-        nearest: the node that misses by least, and what would make it fit.
+        state: The applied state.
+        job: The job to describe.
+        row: The newest attempt of the explained allocation, or -1.
+        nodes: Node counts for that allocation: total, fitting, and by first failing filter.
+        nearest: The node that comes closest to fitting, and the change it needs.
         now_ms: Unix milliseconds.
-        guarded: whose disruption budgets keep it from displacing them.
-        room: of a gang, for how many at once the nodes that fit have resources, now and if they were empty.
+        blocking_budgets: A description of the disruption budgets that prevent preemption.
+        gang_capacity: How many members of a gang fit at once: now, and on empty nodes.
     """
     books = state.books
     tally = job_counts(books, job)
@@ -47,14 +46,14 @@ def reason(
     kept = f"; {lost}{stays}" if (lost := unknown(state, job)) else stays
     if job.stopped:
         left = to_end(books, job)
-        return f"the job was stopped; {left} attempts are still to end" if left else "the job was stopped"
+        return f"the job was stopped; {left} attempts have not exited yet" if left else "the job was stopped"
     if job.gang_failed:
         return "a member of the gang failed and will not be retried, so the other members were stopped"
     if not len(job.waiting):
         placed = "" if job.live == tally["running"] else f", {job.live} attempts are placed"
         live = f"{tally['running']} of {job.replicas} allocations run{placed}{kept}"
         ended = ", ".join(f"{tally[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if tally[name])
-        stopping = "; those that stop are placed anew once their exit is reported" if tally["stopping"] else ""
+        stopping = "; stopping allocations are placed again once their exit is reported" if tally["stopping"] else ""
         past = f"; ended: {ended}" if ended else ""
         return f"{_clock(job)}{live}{past}{stopping}{_last_exit(state, row)}"
     if not job.waiting.ready_count():
@@ -82,7 +81,7 @@ def reason(
             return f"{one}, and together for {room[0]}{held}"
         if crosses(job.spec.rules):
             return f"{one}, and together for all, unless its rules allow fewer at once{held}"
-        then = "once none of it backs off any more" if job.waiting.backing_off() else "so the next plan places them"
+        then = "once no member is in backoff" if job.waiting.backing_off() else "so the next plan places them"
         return f"{one}, and together for all, {then}"
     if fitting:
         return f"{waiting}; {fitting} of {nodes['nodes']} nodes fit, so the next plan places one"
@@ -91,25 +90,25 @@ def reason(
 
 
 def quota(state: State, job: JobRecord) -> dict[str, Any] | None:
-    """The quota that keeps the next allocation (of a gang: all that wait) from being placed."""
+    """Return the quota that blocks the next allocation, or all pending members of a gang, if any."""
     count = job.waiting.ready_count() if job.spec.gang else min(1, job.waiting.ready_count())
     return over_quota(state.books.namespaces, job.namespace, job.takes, count) if count else None
 
 
 def _clock(job: JobRecord) -> str:
-    """What a job waits for between its runs by the clock, in words."""
-    timetable = job.spec.timetable
-    return "" if timetable == ONCE or job.live else f"it waits for its time, {timetable.schedule} ({timetable.zone}); "
+    """Describe the schedule that an idle periodic job is waiting for."""
+    cron = job.spec.cron
+    return "" if cron == ONCE or job.live else f"waiting for its next run, {cron.schedule} ({cron.zone}); "
 
 
 def _kept(state: State, job: JobRecord) -> str:
-    """For whom room is kept, in words."""
+    """Describe a reservation that affects this job."""
     kept = state.books.reservations.standing()
     if kept is None or kept[0].spec.priority < job.spec.priority:
         return ""
     nodes = list(dict.fromkeys(state.books.nodes.names[seat.slot] for seat in kept[1].seats))
     shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
-    return f"; {shown} kept for {'it' if kept[0] is job else kept[0].id + ', which waits longer'}"
+    return f"; {shown} reserved for {'it' if kept[0] is job else kept[0].id + ', which has waited longer'}"
 
 
 def _held_for_gang(state: State, job: JobRecord) -> str:
@@ -121,29 +120,29 @@ def _held_for_gang(state: State, job: JobRecord) -> str:
 
 
 def _room_made(state: State, job: JobRecord) -> str:
-    """On which nodes other work leaves for this job, in words."""
+    """Describe the preemptions or migrations that are freeing capacity for this job."""
     books, names = state.books, state.books.nodes.names
     kept = [each for holder, each in holding(books) if holder is job and each.ordinal in job.waiting]
     if all(each.held for each in kept):
         return ""
     for move in books.moves.all()[-1:]:
         if any((job.allocation(each.ordinal), each.slot) == (move.helped, move.source) for each in kept):
-            return f"other work is being moved from {names[move.source]} to {names[move.target]} to make room"
+            return f"another allocation is migrating from {names[move.source]} to {names[move.target]} to free GPUs"
         if any((job.number, each.ordinal, each.slot) == (move.job, move.ordinal, move.target) for each in kept):
-            return f"room is kept on {names[move.target]}"
+            return f"capacity is reserved on {names[move.target]}"
     nodes = [names[each.slot] for each in kept]
     shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
-    return f"less important work is being stopped to make room for {len(nodes)} ({shown})"
+    return f"lower-priority allocations are being preempted for {len(nodes)} ({shown})"
 
 
 def _not_moved(state: State, job: JobRecord, now_ms: int) -> str:
-    """The limit that keeps other work from being moved for the job, in words."""
+    """Describe the limit that prevents a migration for this job."""
     limit = limit_fault(state.books, now_ms) if may_ask(state.books, job) else None
-    return "" if limit is None else f"; nothing is moved for it now: {limit[1]}"
+    return "" if limit is None else f"; no migration is possible now: {limit[1]}"
 
 
 def _outranked(state: State, job: JobRecord) -> str:
-    """What is placed before this job because of its priority, in words."""
+    """Describe the higher-priority allocations that are queued ahead of this job."""
     jobs = state.books.jobs
     others = [jobs.by_id[name] for name in jobs.waiting]
     before = sum(other.waiting.ready_count() for other in others if other.spec.priority > job.spec.priority)
@@ -151,7 +150,7 @@ def _outranked(state: State, job: JobRecord) -> str:
 
 
 def unknown(state: State, job: JobRecord) -> str:
-    """What is said of allocations that wait for a lost node, "" when there are none."""
+    """Describe the allocations on lost nodes that are not replaced, or return "" if there are none."""
     attempts = state.books.attempts
     rows = job.newest[: job.replicas]
     rows = rows[rows != NONE]
@@ -173,14 +172,14 @@ def _last_exit(state: State, row: int) -> str:
 
 
 def ending(end: Exit) -> str:
-    """How a workload ended, in words."""
+    """Describe how a workload exited."""
     signal = end.detail if end.signal is None else f"signal {end.signal}"
     how = signal if end.code is None else f"code {end.code}"
     return f"{end.reason} ({how})" if how else end.reason
 
 
 def words(nodes: dict[str, int]) -> str:
-    """Failing nodes by filter, from their counts."""
+    """Describe how many nodes fail each filter."""
     failing = {name: count for name, count in nodes.items() if name not in ("nodes", "fit")}
     listed = ", ".join(f"{count} fail {name}" for name, count in failing.items() if count)
     return listed or "no node is registered"

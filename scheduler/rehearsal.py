@@ -1,9 +1,7 @@
-"""What a submission would do: carried out on a copy of the state, by the code that would do it.
+"""Dry-run a job submission (``skerry job plan``) on a copy of the state.
 
-Owns: playing the nodes' part until the job is where it would end up.  Must not know: the log, HTTP.
-
-Nodes of a rehearsal do what they are told at once, and what starts keeps running; nobody else does anything meanwhile.
-*Why a copy?* An estimate would have rules of its own, and be wrong where it matters.
+The dry run uses the real state machine and planner, because a separate estimate would drift from them. Simulated nodes
+obey at once, started workloads keep running, and nothing else happens in the cluster.
 """
 
 from __future__ import annotations
@@ -15,7 +13,8 @@ from scheduler import commands
 from scheduler.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
 from scheduler.differences import differences
 from scheduler.engine.drafts import Drafter
-from scheduler.engine.profiles import BUILT_IN, Profile
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.engine.world import Profile
 from scheduler.errors import NeverFits
 from scheduler.explain import could_ever_fit, why_not_placed
 from scheduler.model import ONCE, Exit, ExitReason, job_id
@@ -26,36 +25,38 @@ from scheduler.state.snapshot import FrozenState
 from scheduler.timetable import next_ms
 
 ROUNDS_MAX: Final = 1_000
-"""Enough to replace as many allocations one at a time; a larger rollout is told as far as it got."""
+"""Enough to replace this many allocations one at a time. A larger rollout is reported as far as it got."""
 _STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
 
 
 def rehearse(
     frozen: FrozenState, command: SubmitJob, absent: Sequence[str] = (), profiles: Mapping[str, Profile] = BUILT_IN
 ) -> dict[str, Any]:
-    """What would come of `command` if it were committed next.
+    """Return what would happen if `command` were committed next.
 
     Args:
-        frozen: the state as it is; may be read in any thread.
-        command: the submission; its time is the rehearsal's.
-        absent: nodes without a session, which get nothing.
-        profiles: by which this replica can place.
+        frozen: A snapshot of the state. It may be read from any thread.
+        command: The submission. Its time is the start of the dry run.
+        absent: The nodes without a session, which get no allocations.
+        profiles: The available scheduling profiles.
 
     Returns:
-        outcome, version, changes[field, before, after], steps (rounds in which something of the job was stopped),
-        stops and places (allocation, node; what is placed anew stands in both, and among the stops is what others make
-        room with), waiting and reason where something would not be placed.
-        next_run_ms of a job that runs by the clock: places are those of a run at this moment.
-        Of what would be refused: outcome, version, changes, code, reason and hint.
+        outcome, version: As for a real submission.
+        changes: [{field, before, after}].
+        steps: The number of rounds in which allocations of the job were stopped.
+        stops, places: [{allocation, node}]. A replaced allocation is in both, and stops include preemption victims.
+        waiting, reason: How many allocations stay pending, and why.
+        next_run_ms: Only for a periodic job, whose places describe a run starting now.
+        code, reason, hint: Set instead of the simulation's results if the submission would be rejected.
 
     Raises:
-        ValueError: the frozen state cannot be read back.
+        ValueError: The snapshot cannot be restored.
     """
     return _Rehearsal(frozen, absent, profiles).run(command)
 
 
 class _Rehearsal:
-    """One copy of the state, and its nodes."""
+    """A private copy of the state, with simulated nodes."""
 
     def __init__(self, frozen: FrozenState, absent: Sequence[str], profiles: Mapping[str, Profile]) -> None:
         self.state = State(profiles)
@@ -63,24 +64,24 @@ class _Rehearsal:
         self._drafter = Drafter(self.state)
         self._absent = absent
         self._displaced: dict[str, str] = {}
-        """Allocations of others that had to make room → their nodes."""
+        """Preempted allocations of other jobs, mapped to their nodes."""
 
     def run(self, command: SubmitJob) -> dict[str, Any]:
-        """See `rehearse`."""
+        """See `dry_run`."""
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
         record = self.state.books.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec
         misfit = could_ever_fit(self.state, command.job)
         result = self._apply(command) if misfit is None else _refused(job, misfit)
-        assert isinstance(result, JobResult), "a submission is answered as one"
+        assert isinstance(result, JobResult), "a submission returns a JobResult"
         told: dict[str, Any] = {
             "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
             "changes": [] if spec is None else differences(spec, command.job),
         }  # fmt: skip
         if result.code:
             return told | {"reason": result.message, "hint": result.hint}
-        if command.job.timetable != ONCE:  # what a run would do
-            told["next_run_ms"] = next_ms(command.job.timetable, now_ms)
+        if command.job.cron != ONCE:  # simulate one run
+            told["next_run_ms"] = next_ms(command.job.cron, now_ms)
             self._apply(StartRuns((Run(job, result.version, now_ms),), now_ms))
         steps = self._play(job, now_ms, max(1, command.job.update.ready_ms))
         after = self._placed(job)
@@ -96,7 +97,7 @@ class _Rehearsal:
         }
 
     def _play(self, job: str, now_ms: int, ready_ms: int) -> int:
-        """Let nodes act and rollouts go on until nothing changes; returns in how many rounds something was stopped."""
+        """Simulate nodes and rollouts until nothing changes. Returns the number of rounds that stopped allocations."""
         steps = 0
         for _ in range(ROUNDS_MAX):
             ended = self._end(job, now_ms)
@@ -109,7 +110,7 @@ class _Rehearsal:
         return steps
 
     def _end(self, job: str, now_ms: int) -> int:
-        """What is being stopped has ended."""
+        """Report the job's stopping attempts as exited."""
         books, record = self.state.books, self.state.books.jobs.by_id[job]
         reports: dict[str, list[AllocationStatus]] = {}
         for slot in sorted(record.per_node):
@@ -121,11 +122,11 @@ class _Rehearsal:
         return self._tell(reports, now_ms)
 
     def _place(self, job: str, now_ms: int) -> int:
-        """What waits is placed, and runs; whoever has to make room for it leaves."""
+        """Place the pending allocations, report them as running and report their victims as exited."""
         drafted = self._drafter.draft(now_ms, absent=self._absent, takes=lambda name: name == job)
         if not drafted.placements:
             return 0
-        self._apply(Plan(drafted.placements, "rehearsal", "", now_ms, drafted.ring_epoch))
+        self._apply(Plan(drafted.placements, "dry-run", "", now_ms, drafted.ring_epoch))
         reports: dict[str, list[AllocationStatus]] = {}
         leaving = dict[tuple[str, int], str]()
         for placement in drafted.placements:
@@ -153,11 +154,11 @@ class _Rehearsal:
         return AllocationStatus(allocation, epoch, sequence, state, 0, "", end)
 
     def _tell(self, reports: dict[str, list[AllocationStatus]], now_ms: int) -> int:
-        """Have nodes report; returns how many reports counted: a lost node's do not."""
+        """Apply status reports and return how many took effect. Those of a lost node do not."""
         counted = 0
         for node, told in reports.items():
             entry = self.state.registration(node)
-            assert entry is not None, "what is placed is on a node"
+            assert entry is not None, "a placed attempt has a registered node"
             result = self._apply(ReportStatus(node, entry.incarnation, tuple(told), now_ms))
             counted += result.applied if isinstance(result, StatusResult) else 0
         return counted
@@ -166,7 +167,7 @@ class _Rehearsal:
         return self.state.apply(self.state.index + 1, self.state.term, commands.encode(command, commands.RULES))
 
     def _placed(self, job: str) -> dict[str, tuple[str, int]]:
-        """Allocation → (node, epoch) of what is live and wanted."""
+        """Return allocation → (node, epoch) for the live attempts that are not stopping."""
         books, record = self.state.books, self.state.books.jobs.get(job)
         if record is None:
             return {}
@@ -181,7 +182,7 @@ class _Rehearsal:
 
 
 def _refused(job: str, misfit: dict[str, Any]) -> JobResult:
-    """As a submission is answered that no node could ever run."""
+    """Build the result of a submission that no node could ever run."""
     error = NeverFits.because(job, misfit)
     return JobResult(index=0, job=job, code=error.code, message=error.message, hint=error.hint)
 

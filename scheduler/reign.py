@@ -1,7 +1,7 @@
-"""What a replica does only while it leads: deciding who owns the arcs.
+"""Run the leader-only controllers, and the base class that they share.
 
-Owns: starting that work when leadership is won and ending it at once when it is lost.
-Must not know: how owners are decided (`scheduler.shards`).
+Controllers are level-triggered: each derives what is due from the applied state and proposes a command. So nothing is
+lost when the leader changes.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ READY_S = 5.0
 RETRY_S = 0.1
 
 Work = Callable[[], Awaitable[None]]
-"""Makes one reign's part; it runs until it is cancelled."""
+"""Starts one leader-only task, which runs until it is cancelled."""
 
 
 class Reigns:
-    """One reign after another.
+    """Start the controllers when this replica becomes leader, and cancel them when it steps down.
 
     Args:
-        consensus: this replica's driver.
-        work: the parts of a reign, started together once everything committed before it is applied here.
+        consensus: The local Raft driver.
+        tasks: Started together, once all entries from earlier terms are applied locally.
     """
 
     def __init__(self, *, consensus: Consensus, work: Sequence[Work]) -> None:
@@ -35,7 +35,7 @@ class Reigns:
         self._lost = asyncio.Event()
 
     def role_changed(self, change: RoleChanged) -> None:
-        """To be called with every change of role, term or leader."""
+        """Handle a change of role, term or leader."""
         if change.role is Role.LEADER:
             self._won.set()
         elif self._won.is_set():
@@ -43,7 +43,7 @@ class Reigns:
             self._lost.set()
 
     async def run(self) -> None:
-        """Reign whenever leadership is won, until cancelled."""
+        """Follow leadership changes until cancelled."""
         while True:
             await self._won.wait()
             self._lost.clear()
@@ -52,7 +52,7 @@ class Reigns:
             try:
                 await asyncio.wait({reign, lost}, return_when=asyncio.FIRST_COMPLETED)
                 if reign.done():
-                    reign.result()  # a reign ends by cancellation or by a bug: let it be seen
+                    reign.result()  # controllers only finish because of a bug, so re-raise it
             finally:
                 reign.cancel()
                 lost.cancel()
@@ -65,7 +65,7 @@ class Reigns:
                 group.create_task(_run(part))
 
     async def _caught_up(self) -> None:
-        """Wait until everything committed before this reign is applied here."""
+        """Wait until all entries committed before this term are applied locally."""
         while True:
             try:
                 await self._consensus.read_index(timeout_s=READY_S)

@@ -1,45 +1,49 @@
-"""Renewals of leases, from the replica that hears of them to the leader and back.
+"""Forward lease renewals to the leader in batches. Also holds the base class of the leader's lease managers.
 
-Nodes and client sessions have leases, each with a link call of their own.
-
-Owns: the link calls ``renew`` and ``renew-clients``, and which renewals share a round.
-Must not know: what a lease is worth (`scheduler.lease_keeper`, `scheduler.client_keeper`), or agents.
-
-A renewal is never repeated for its sender: one that got no answer is followed by the agent's next.
-Many go in one call, but never in one that left before they arrived, since a confirmation has to come
-from a round that the leader began after it got the renewal.
+Nodes and client sessions each have their own RPC. A failed renewal is not retried, because the holder sends another one
+anyway. A renewal never joins an RPC that was sent before it arrived: its confirmation must come from a quorum round
+that the leader started after receiving it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
 from msgspec import Struct
 
-from raft.errors import NotLeader
+from cluster.bell import Bell
+from cluster.log import Logger
+from raft.errors import NotLeader, SkerryError
 from raft.messages import UNREADABLE
-from scheduler.proposals import BadCall, Peers
+from scheduler.commands import Command, encode
+from scheduler.leases import MS_NS, Rules
+from scheduler.proposals import BadCall, Consensus, Peers
 from scheduler.rounds import Rounds
+from scheduler.state import State
 
 RENEW = "renew"
 RENEW_CLIENTS = "renew-clients"
 ROUND_S = 1.5
-"""How long one round may take."""
+"""Timeout of one batch."""
 ROUND_GAP_S = 0.1
-"""While one is under way, the next begins this long after it: a tenth of a second is little of a lease."""
+"""Delay before the next batch is sent while one is still in flight. It is small compared with a lease."""
 CALL_RENEWALS_MAX = 4_096
+PROPOSE_S = 5.0
+RETRY_S = 0.1
+IDLE_NS = 5_000 * MS_NS
 
 GRANTED = ""
 WITHHELD = "withheld"
-"""Not now: the node's loss is being decided, or the leader does not know it yet."""
+"""Not granted for now: the holder's expiry is being committed, or the leader has not seen it register yet."""
 HELLO_AGAIN = frozenset({"no-such-node", "stale-incarnation", "node-lost"})
-"""The node has to register (anew) before it gets a lease."""
+"""Codes that require the node to register again before it gets a lease."""
 
 
 class Renewal(Struct, frozen=True, gc=False, array_like=True):
-    """A node asks for its lease to be prolonged."""
+    """A request to renew one lease. For a client session, `node` is the session ID."""
 
     node: str
     incarnation: str
@@ -47,14 +51,14 @@ class Renewal(Struct, frozen=True, gc=False, array_like=True):
 
 
 class RenewCall(Struct, frozen=True, gc=False, array_like=True):
-    """Confirm these by a round begun after this call, within `timeout_ms`."""
+    """A batch of renewals to confirm within `timeout_ms`, by a quorum round that starts after it arrives."""
 
     renewals: tuple[Renewal, ...]
     timeout_ms: int
 
 
 class Grant(Struct, frozen=True, gc=False, array_like=True):
-    """What became of one renewal; `code` is one of the words above, and 0 ms unless it was granted."""
+    """The result of one renewal: `GRANTED` with the lease duration, or an error code with 0 ms."""
 
     code: str
     lease_ms: int
@@ -62,27 +66,90 @@ class Grant(Struct, frozen=True, gc=False, array_like=True):
 
 
 def sharing_s(lease_ns: int, call: RenewCall) -> float:
-    """How long the round that confirms renewals of such a lease may be put off, so that more can share it.
+    """Return how long the leader may delay a confirmation round so that more renewals share it, in seconds.
 
-    A twentieth of the lease: its holder hears of one renewal before the next is due, and looks for another replica only
-    after a third.  Of the caller's time most is left for the round.
+    The delay is at most a twentieth of the lease, so the holder gets its confirmation before the next renewal is due.
+    It is also at most a third of the request's timeout.
     """
     return min(lease_ns / 20e9, call.timeout_ms / 3000)
 
 
 class RenewReply(Struct, frozen=True, gc=False, array_like=True):
-    """Answers in the order of the call, and the index that the round confirmed."""
+    """The confirmed log index and one grant per renewal, in request order."""
 
     index: int
     grants: tuple[Grant, ...]
 
 
 class Leader(Protocol):
-    """What is needed of the leader's part, when this replica leads."""
+    """The leader-side handler of renewals."""
 
     async def renew(self, call: RenewCall) -> RenewReply:
-        """Note, confirm, answer; raises SkerryError."""
+        """Record and confirm a batch of renewals. Raises SkerryError."""
         ...
+
+
+class Renews(Protocol):
+    """What sessions need from `RenewalForwarder`."""
+
+    async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
+        """Renew a lease and return (confirmed index, grant)."""
+        ...
+
+
+class LeaseManager:
+    """Base of the leader-side managers of node leases and client session leases.
+
+    Args:
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        term: Returns the current Raft term.
+        state: The replicated state, read-only here.
+        rules: Lease timing, which must be equal on all replicas. Client sessions use only its drift and margin.
+        now_ns: Nanoseconds on CLOCK_BOOTTIME.
+        wall_ms: Unix milliseconds, for display only.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        consensus: Consensus,
+        term: Callable[[], int],
+        state: State,
+        rules: Rules,
+        log: Logger,
+        now_ns: Callable[[], int],
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self._node = node
+        self._consensus = consensus
+        self._current_term = term
+        self._state = state
+        self._rules = rules
+        self._log = log
+        self._now_ns = now_ns
+        self._wall_ms = wall_ms
+        self._term = 0
+        self._seen_index = 0
+        self._woken = Bell()
+
+    def _not_leading(self) -> NotLeader:
+        return NotLeader(
+            f"cannot renew leases: {self._node} is not the active leader",
+            hint="send the request to the leader",
+            leader=self._consensus.leader,
+        )
+
+    async def _decided(self, command: Command) -> object:
+        """Propose an idempotent command until it is applied, and return its result; None if the term ends first."""
+        while self._term == self._current_term():
+            try:
+                return (await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)).result
+            except SkerryError as error:
+                self._log.warning("a lease command was not committed", code=error.code, why=error.message)
+                await asyncio.sleep(RETRY_S)
+        return None
 
 
 _call_decoder = msgspec.msgpack.Decoder(RenewCall)
@@ -90,14 +157,14 @@ _reply_decoder = msgspec.msgpack.Decoder(RenewReply)
 
 
 class Renewals:
-    """The renewals that arrive at this replica.
+    """Batch the renewals that arrive at this replica and send them to the leader.
 
     Args:
-        node: this replica's id.
-        leader: the leader as far as known.
-        peers: links to the others.
-        keeper: serves the calls when this replica leads.
-        method: of the calls to the others.
+        node: This replica's ID.
+        leader: Returns the current leader, if known.
+        peers: The transport to the other replicas.
+        manager: Handles the batches when this replica is the leader.
+        method: The name of the RPC.
     """
 
     def __init__(
@@ -111,29 +178,29 @@ class Renewals:
         self._rounds = Rounds(self._round, gap_s=ROUND_GAP_S, together_max=CALL_RENEWALS_MAX)
 
     async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
-        """(confirmed index, grant) of one renewal.
+        """Renew one lease and return (confirmed index, grant).
 
         Raises:
-            SkerryError: nobody could confirm it; its sender tries again with its next.
+            SkerryError: The renewal could not be confirmed.
         """
         return await self._rounds.ask(renewal)
 
     async def serve(self, body: bytes) -> bytes:
-        """Answer the call of another replica."""
+        """Handle a batch of renewals from another replica."""
         try:
             call = _call_decoder.decode(body)
         except UNREADABLE as error:
-            raise BadCall(f"renewals cannot be read: {error}") from None
+            raise BadCall(f"malformed renewal request: {error}") from None
         return msgspec.msgpack.encode(await self._keeper.renew(call))
 
     async def run(self) -> None:
-        """Start rounds for what waits, until cancelled."""
+        """Send batches until cancelled."""
         await self._rounds.run()
 
     async def _round(self, asked: Sequence[Renewal]) -> Sequence[tuple[int, Grant]]:
         reply = await self._confirm(RenewCall(tuple(asked), int(ROUND_S * 1000)))
         if len(reply.grants) != len(asked):
-            raise BadCall("the leader answered another number of renewals than it was asked")
+            raise BadCall("the leader returned the wrong number of grants")
         return [(reply.index, grant) for grant in reply.grants]
 
     async def _confirm(self, call: RenewCall) -> RenewReply:
@@ -146,4 +213,4 @@ class Renewals:
         try:
             return _reply_decoder.decode(answer)
         except UNREADABLE as error:
-            raise BadCall(f"{leader} answered renewals with garbage: {error}") from None
+            raise BadCall(f"{leader} sent a malformed renewal response: {error}") from None

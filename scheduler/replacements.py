@@ -1,11 +1,3 @@
-"""Why allocations left their nodes: moved to another one, or started again on the same.
-
-Owns: the words for it.  Must not know: who decides that something has to leave.
-
-Most of it follows from the attempts that are kept.  For whom or what the cluster stopped one is not in the
-replicated state (`AttemptTable.causes`): a replica that has the stop from a snapshot names its log index instead.
-"""
-
 from __future__ import annotations
 
 from typing import Any, Final
@@ -22,9 +14,10 @@ SHOWN: Final = 10
 
 
 def replacements(books: Books, job: JobRecord) -> list[dict[str, Any]]:
-    """The allocations that were replaced last, or are told to stop for it, newest first.
+    """List the most recently replaced or stopping allocations, newest first.
 
-    Keys: allocation, from, to (None until it is placed again), why.
+    Each item has the keys allocation, from, to (None until it is placed again) and why. Stop causes are not part of
+    snapshots, so a replica that learned of a stop from a snapshot reports its log index instead.
     """
     attempts, rows = books.attempts, job.newest[: job.replicas]
     rows = rows[rows != NONE]
@@ -37,7 +30,7 @@ def replacements(books: Books, job: JobRecord) -> list[dict[str, Any]]:
     for row in rows[np.argsort(-indexes, kind="stable")[:SHOWN]].tolist():
         old, new = (row, NONE) if attempts.stop_index[row] else (attempts.previous(row), row)
         if attempts.epoch[old] < job.standing.run_index:
-            continue  # each run by the clock begins anew
+            continue  # ignore attempts from earlier runs of a periodic job
         left = books.nodes.names[attempts.node[old]]
         to = None if new == NONE else books.nodes.names[attempts.node[new]]
         found.append({"allocation": books.allocation_of(row), "from": left, "to": to, "why": _why(books, old, new)})
@@ -45,18 +38,18 @@ def replacements(books: Books, job: JobRecord) -> list[dict[str, Any]]:
 
 
 def _why(books: Books, old: int, new: int) -> str:
-    """Why the attempt in row `old` makes way for that in `new`; NONE: for one that is yet to be placed."""
+    """Describe why the attempt in row `old` was replaced. `new` is its successor's row, or NONE if not yet placed."""
     attempts, job = books.attempts, books.job_of(old)
     for move in books.moves.all():
         if (move.job, move.ordinal, move.epoch) == (job.number, attempts.ordinal[old], attempts.epoch[old]):
-            return f"it made room for {move.helped}, whose GPU request fitted nowhere"
+            return f"it was migrated to free GPUs for {move.helped}"
     if cause := attempts.causes.get(old):
         return cause
     end, stop_index = attempts.exits.get(old), attempts.stop_index[old]
-    if new != NONE and stop_index == attempts.epoch[new]:  # only what is unknown is stopped by its successor's plan
+    if new != NONE and stop_index == attempts.epoch[new]:  # only an unknown attempt is stopped by its successor's plan
         return "its node was lost"
     if end is not None and not stop_index:
         return "its node's lease ran out" if end.reason == ExitReason.LEASE else f"it ended: {ending(end)}"
-    if attempts.version[old] < job.shape_version <= (job.version if new == NONE else attempts.version[new]):
-        return f"the job was updated to version {job.shape_version}"
+    if attempts.version[old] < job.revision_start <= (job.version if new == NONE else attempts.version[new]):
+        return f"the job was updated to version {job.revision_start}"
     return f"it was stopped at log index {stop_index}"

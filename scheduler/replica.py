@@ -1,8 +1,4 @@
-"""The replica process: configuration in, exit code out.
-
-Owns: what is checked before anything is made, signals, and how the end is told.
-Must not know: the parts of a replica (`scheduler.assembly`).
-"""
+"""Entry point of the replica process: configuration checks, profile plugins, signal handling and exit codes."""
 
 from __future__ import annotations
 
@@ -21,12 +17,12 @@ from scheduler.plugins import installed
 
 EXIT_OK, EXIT_FAILED, EXIT_USAGE, EXIT_BUG = 0, 1, 2, 70
 SWITCH_INTERVAL_S = 0.0005
-"""How long a thread may hold the interpreter: the log's writer must not delay the event loop."""
+"""How long a thread may hold the GIL. It is short so that the log writer does not delay the event loop."""
 
 
 def check_config(loaded: Loaded) -> None:
-    """Raise ConfigError unless a replica can be made of this configuration."""
-    loaded.require("replica.id", "replica.dir", "replica.peers", "security.link_token", "security.api_token")
+    """Raise ConfigError unless the configuration is complete enough to run a replica."""
+    loaded.require("replica.id", "replica.data_dir", "replica.peers", "security.link_token", "security.api_token")
     mine = loaded.config.replica
     if mine.id not in mine.peers:
         raise ConfigError(
@@ -38,11 +34,7 @@ def check_config(loaded: Loaded) -> None:
 
 
 async def run_replica(loaded: Loaded) -> int:
-    """Run one replica until SIGTERM, SIGINT or a fatal error; returns the exit code.
-
-    Args:
-        loaded: the configuration; logging is set up by the caller.
-    """
+    """Run a replica until SIGTERM, SIGINT or a fatal error, and return the exit code. The caller sets up logging."""
     log = structlog.get_logger("replica").bind(node=loaded.config.replica.id)
     try:
         check_config(loaded)
@@ -58,7 +50,7 @@ async def run_replica(loaded: Loaded) -> int:
 
 
 def first_cause(error: BaseException) -> BaseException:
-    """The first error of a group that is a `SkerryError`, else its first error; a lone error itself."""
+    """Unwrap an exception group to its first `SkerryError`, or else to its first exception."""
     if not isinstance(error, BaseExceptionGroup):
         return error
     causes = [first_cause(inner) for inner in error.exceptions]
@@ -66,9 +58,9 @@ def first_cause(error: BaseException) -> BaseException:
 
 
 def _say(log: structlog.stdlib.BoundLogger, error: BaseException) -> int:
-    """Tell what ended the replica; returns the exit code."""
+    """Log the error that stopped the replica and return the exit code."""
     if not isinstance(error, SkerryError):
-        log.error("the replica ends on an internal error", exc_info=error)
+        log.error("the replica is exiting after an internal error", exc_info=error)
         return EXIT_BUG
     log.error(error.message, code=error.code, hint=error.hint, **_plain(error.details))
     return EXIT_USAGE if isinstance(error, ConfigError) else EXIT_FAILED
@@ -79,9 +71,9 @@ def _plain(details: dict[str, object]) -> dict[str, str]:
 
 
 def main_replica(loaded: Loaded) -> int:
-    """Entry of the process: `run_replica` on uvloop; returns the exit code."""
+    """Run `run_replica` on uvloop and return the exit code."""
     if not __debug__:
-        sys.stderr.write("skerry: assertions are part of its safety: start it without python -O\n")
+        sys.stderr.write("skerry: assertions are required for safety: start it without python -O\n")
         return EXIT_USAGE
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

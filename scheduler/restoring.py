@@ -1,10 +1,7 @@
-"""Bringing a cluster back from a backup, or from one survivor: offline, on a directory that no process uses.
+"""Offline disaster recovery: restore a cluster from a backup, or recover it from one surviving replica.
 
-Owns: what is checked before anything is touched, and the order in which a directory comes to life.
-Must not know: where the backup came from, or the command line.
-
-A backup is a snapshot file as replicas write it (`raft.store.snapshots`): it names its cluster, generation, index and
-versions, and carries checksums a record, one over everything, and the state's own digest.
+A backup is an ordinary Raft snapshot file. It records its cluster, generation, index and format versions, and carries
+per-record checksums, a file checksum and the state's digest.
 """
 
 from __future__ import annotations
@@ -27,12 +24,12 @@ from raft.store.snapshots import Reader
 from scheduler.state import State
 
 _NOTHING = (LOCK_NAME, "lost+found")
-"""What an empty directory may hold: the lock of a replica that never began, and what every new ext4 file system has."""
+"""Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""
 _ANOTHER = "take another backup"
 
 
 class Owner(Struct, frozen=True):
-    """Whose directory it is."""
+    """The replica that a data directory belongs to."""
 
     node: str
     cluster: str
@@ -40,7 +37,7 @@ class Owner(Struct, frozen=True):
 
 
 class Revived(Struct, frozen=True):
-    """What came of it: the cluster, its new generation, and the last index of the earlier one that it knows."""
+    """The result of a restore. `index` is the last log index kept from the previous generation."""
 
     cluster_id: str
     generation: int
@@ -49,18 +46,18 @@ class Revived(Struct, frozen=True):
 
 
 class RestoreError(SkerryError):
-    """The directory cannot be restored into, or nothing can be recovered from it; nothing was changed."""
+    """The restore or recovery is not possible. Nothing was changed."""
 
     code = "restore-refused"
 
 
 def inspect(backup: Path) -> tuple[Snapshot, State]:
-    """Check a backup from its first byte to its last; returns what it says of itself, and the state.
+    """Verify a whole backup file and return its metadata and state.
 
     Raises:
-        StoreCorrupt: it is damaged or cut short.
-        StoreTooNew, SnapshotTooNew: a newer version wrote it.
-        RestoreError: it cannot be read.
+        StoreCorrupt: The file is corrupt or truncated.
+        StoreTooNew, SnapshotTooNew: A newer version wrote it.
+        RestoreError: The file cannot be read.
     """
     try:
         file = RealFile(os.open(backup, os.O_RDONLY | os.O_CLOEXEC))
@@ -73,7 +70,7 @@ def inspect(backup: Path) -> tuple[Snapshot, State]:
 
 
 def read(file: File, name: str) -> tuple[Snapshot, State]:
-    """The same of a file that is open already; `name` is for the errors."""
+    """Like `inspect`, for an open file. `name` is used in error messages."""
     try:
         reader, state = Reader(file, name.rpartition("/")[2]), State()
         state.restore(reader.header.base.index, reader.header.base.term, reader.records())
@@ -82,28 +79,28 @@ def read(file: File, name: str) -> tuple[Snapshot, State]:
     except OSError as error:
         raise RestoreError(f"{name} cannot be read: {error.strerror}", hint="is it a file?") from None
     except ValueError as error:
-        raise RestoreError(f"{name} holds no whole state: {error}", hint=_ANOTHER) from None
+        raise RestoreError(f"{name} is not a complete snapshot: {error}", hint=_ANOTHER) from None
     assert reader.snapshot is not None, "the state was read to its end"
     return reader.snapshot, state
 
 
 def restore(backup: Path, directory: Path, owner: Owner, dice: Dice, wall_us: int) -> Revived:
-    """Make `directory` the only replica of a new generation, with the state of `backup`.
+    """Restore `backup` into `directory`, as the only replica of a new cluster generation.
 
-    It is filled where it is, for it may be a mount point, and a store belongs to its directory's inode.  Until the last
-    step it is an empty replica's, and after a failure it is empty again.
+    The directory is filled in place, because it may be a mount point and a store is bound to its inode. It looks like
+    an empty replica until the last step, and is emptied again after a failure.
 
     Raises:
-        RestoreError: `directory` holds something.
-        StoreLocked: a replica was started there meanwhile.
-        SkerryError: as `inspect`; or the disk failed.
+        RestoreError: `directory` is not empty.
+        StoreLocked: A replica was started there in the meantime.
+        SkerryError: See `inspect`; also raised for disk errors.
     """
     snapshot, state = inspect(backup)
     if directory.exists() and (
         not directory.is_dir() or any(each.name not in _NOTHING for each in directory.iterdir())
     ):
         raise RestoreError(
-            f"{directory} is not empty", hint="restore into a new directory; an old store is never written over"
+            f"{directory} is not empty", hint="restore into a new directory; an old store is never overwritten"
         )
     ancestry = Ancestry(decode_configuration(snapshot.header.configuration), snapshot.header.base)
     store = _open(directory, owner, dice)
@@ -119,14 +116,14 @@ def restore(backup: Path, directory: Path, owner: Owner, dice: Dice, wall_us: in
 
 
 def survivor(directory: Path, owner: Owner, dice: Dice, until_index: int | None = None) -> tuple[LogStore, Ancestry]:
-    """Open the directory of a survivor; the store is to be closed.
+    """Open the data directory of a surviving replica. The caller closes the store.
 
-    The returned ancestry ends at `until_index`, by default at the end of the log.
+    The returned history ends at `until_index`, by default at the end of the log.
 
     Raises:
-        RestoreError: it never belonged to a cluster, its state is known to be wrong, or `until_index` is out of range.
-        StoreLocked: its replica runs.
-        StoreError: it is damaged, or another's.
+        RestoreError: It never joined a cluster, its state has diverged, or `until_index` is out of range.
+        StoreLocked: Its replica is running.
+        StoreError: It is corrupt or belongs to another replica.
     """
     if not (directory / "identity.json").exists():
         raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
@@ -175,7 +172,7 @@ def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> Ance
 
 
 def _replayed(store: LogStore, until_index: int) -> State:
-    """The state after applying the log up to and including `until_index`."""
+    """Return the state after applying the log up to and including `until_index`."""
     found, state = store.recovered, State()
     if found.snapshot is not None:
         state.restore(found.snapshot.index, found.snapshot.term, store.snapshots.chunks(found.snapshot))
@@ -219,7 +216,7 @@ def _open(directory: Path, owner: Owner, dice: Dice) -> LogStore:
 
 
 def _empty(directory: Path) -> None:
-    """Remove the store that was begun, while its lock is still held."""
+    """Remove a partly written store while its lock is still held."""
     for each in directory.iterdir():
         if each.name not in _NOTHING:
             each.unlink()

@@ -1,13 +1,9 @@
-"""Replacing the allocations of a job a few at a time: after a change of the job, or off a node that is drained.
+"""Decide which allocations to replace next during a rolling update or a node drain.
 
-Owns: the rule, as arithmetic over the allocations that a job wants.  Must not know: where they are stored, or who asks.
-
-An allocation is *ready* while it runs; one of the newest revision only once it has run for `ready_ms`, since a program
-that ends at once has been running, too.  At most `unavailable_max` of them may be away at any time, for whatever
-reason: so a revision that does not work stops its own rollout, with the others still at work (Kubernetes'
-`maxUnavailable`).  Those that are not ready cost nothing and go at once.
-
-What only a drain would stop keeps to the job's disruption budget besides, and comes after what its rollout replaces.
+An old allocation is *ready* while it runs. A new one is ready only after running for `ready_ms`, so that one that
+crashes at once never counts. At most `unavailable_max` allocations may be unavailable for any reason (Kubernetes'
+``maxUnavailable``), so a broken revision stalls its own rollout. Allocations that are not ready are replaced at once.
+Drains come after the update's own replacements, and also respect the job's disruption budget.
 """
 
 from __future__ import annotations
@@ -23,60 +19,60 @@ from scheduler.model import Update
 
 
 class Phase(StrEnum):
-    """Where a rollout stands."""
+    """The phase of a rollout."""
 
     DONE = "done"
     ROLLING = "rolling"
     CANARY = "canary"
-    """The canaries are ready; the rest waits for somebody to promote the revision."""
+    """The canaries are ready, and the rest waits for promotion."""
     STALLED = "stalled"
-    """Nothing became ready for longer than the deadline; nothing more is replaced until something does."""
+    """No allocation became ready within the deadline. Nothing more is replaced until one does."""
 
 
 class Fleet(Struct, frozen=True, eq=False):
-    """The allocations that a job wants, by ordinal."""
+    """A job's desired allocations, as arrays indexed by ordinal."""
 
     old: NDArray[np.bool_]
-    """Its attempt is of an earlier revision, and nobody has told it to stop."""
+    """The attempt belongs to an earlier revision and is not stopping yet."""
     leaving: NDArray[np.bool_]
-    """Its attempt is on a node that is drained, and nobody has told it to stop."""
+    """The attempt is on a draining node and is not stopping yet."""
     since_ms: NDArray[np.int64]
-    """Runs since then (Unix milliseconds); 0 = does not run, or is being stopped."""
+    """When the attempt started running, in Unix milliseconds. 0 if it is not running or is stopping."""
 
 
 class Step(Struct, frozen=True):
-    """What to do now, and how it stands."""
+    """The next action of a rollout, and its progress."""
 
     stop: tuple[int, ...]
-    """Ordinals to stop; each is placed anew once its node has reported the exit."""
+    """The ordinals to stop. Each is placed again once its node reports the exit."""
     moved: tuple[int, ...]
-    """Those of them that only a drain stops."""
+    """The subset of `stop` that is stopped only because of a drain."""
     phase: Phase
     updated: int
-    """Allocations that are of the newest revision, or will be."""
+    """How many allocations run, or will run, the newest revision."""
     ready: int
     due_ms: int | None
-    """When time alone may change the answer; None: never."""
+    """When the result may change through time alone, or None."""
 
 
 NOTHING: Final = Step((), (), Phase.DONE, 0, 0, None)
 
 
 def next_step(update: Update, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0) -> Step:
-    """What a rollout does at `now_ms`.
+    """Compute the next step of a rollout.
 
     Args:
-        update: the job's policy.
-        fleet: its allocations.
-        began_ms: when the newest revision was submitted (Unix milliseconds); 0 = no rollout is under way.
-        promoted: the rollout may go on past its canaries.
+        update: The job's update policy.
+        fleet: The job's allocations.
+        began_ms: When the newest revision was submitted, in Unix milliseconds. 0 if no rollout is in progress.
+        promoted: Whether the rollout may continue past its canaries.
         now_ms: Unix milliseconds.
-        needed: allocations that have to run on while others leave drained nodes.
+        needed: How many allocations must keep running during a drain.
     """
     count = len(fleet.old)
     ready_at = fleet.since_ms + np.where(fleet.old, 0, update.ready_ms)
     runs = fleet.since_ms > 0
-    ready = runs & (fleet.old | (ready_at <= now_ms))  # a clock may be behind, or the command was long on its way
+    ready = runs & (fleet.old | (ready_at <= now_ms))  # `now_ms` may lag: a slow clock or a delayed command
     updated, ready_count = count - int(np.count_nonzero(fleet.old)), int(np.count_nonzero(ready))
     leaves = bool(np.count_nonzero(fleet.leaving))
     if began_ms == 0 or updated == ready_count == count:
@@ -87,7 +83,7 @@ def next_step(update: Update, fleet: Fleet, *, began_ms: int, promoted: bool, no
     if phase is Phase.ROLLING and deadline_ms is not None:
         due.append(deadline_ms)
     due_ms = min(due, default=None)
-    if updated == count and not leaves:  # as in most looks: it waits for what it began
+    if updated == count and not leaves:  # the common case: waiting for replacements to become ready
         return Step((), (), phase, updated, ready_count, due_ms)
     rolls = phase is Phase.ROLLING and began_ms > 0
     rolled = _allowed(update, fleet.old, updated, promoted) if rolls else np.zeros(count, dtype=np.bool_)
@@ -103,7 +99,7 @@ def next_step(update: Update, fleet: Fleet, *, began_ms: int, promoted: bool, no
 def _phase(
     update: Update, arrived_at: NDArray[np.int64], outdated: int, began_ms: int, promoted: bool, now_ms: int
 ) -> tuple[Phase, int | None]:
-    """Where a rollout that is not over stands, and until when it may go without progress."""
+    """Return the phase of an unfinished rollout and its progress deadline."""
     if update.canary and not promoted and outdated and len(arrived_at) >= update.canary:
         return Phase.CANARY, None
     if not update.deadline_ms:
@@ -113,12 +109,12 @@ def _phase(
 
 
 def _allowed(update: Update, old: NDArray[np.bool_], updated: int, promoted: bool) -> NDArray[np.bool_]:
-    """Allocations of earlier revisions that may be replaced: all, or as many as canaries are missing."""
+    """Return the old allocations that may be replaced: all of them, or only enough to complete the canaries."""
     if promoted or not update.canary:
         return old
     return old & (old.cumsum() <= update.canary - updated)
 
 
 def _first(wanted: NDArray[np.bool_], costs: NDArray[np.bool_], room: int) -> NDArray[np.bool_]:
-    """Those of `wanted` that cost nothing, and the first `room` of those that do."""
+    """Return the `wanted` entries that cost nothing, plus the first `budget` of the others."""
     return wanted & (~costs | ((wanted & costs).cumsum() <= max(0, room)))

@@ -1,10 +1,7 @@
-"""What every replica says of itself, gathered from all of them.
+"""Cluster health: collect each replica's status, evaluate the quorum and track which nodes are connected.
 
-Owns: the link call ``row`` and the verdict over the rows (healthy, how many losses it survives).
-Must not know: HTTP, or how a row comes about inside a replica.
-
-Works without a quorum: each replica is asked with a short deadline, and one that does not answer
-is shown as ``unreachable``.
+Works without a quorum. Each replica is queried with a short timeout and shown as ``unreachable`` if it does not
+respond.
 """
 
 from __future__ import annotations
@@ -27,9 +24,9 @@ LEADER = "leader"
 
 
 class RowCall(Struct, frozen=True, array_like=True):
-    """Describe yourself; the digest only when asked, it costs a pass over what changed of the state.
+    """A request for a replica's status. The digest is optional, because it hashes the changed part of the state.
 
-    `sessions` are the nodes whose session the caller holds, where it says so: then nobody need ask it back.
+    `sessions` lists the nodes connected to the sender, which saves the receiver a request of its own.
     """
 
     digest: bool
@@ -37,10 +34,9 @@ class RowCall(Struct, frozen=True, array_like=True):
 
 
 class Row(Struct, frozen=True, array_like=True):
-    """One replica as it sees itself.
+    """A replica's own report of its status.
 
-    `sessions` are the nodes whose session it holds, each with what its workloads used when its
-    agent last said so: (CPU nanoseconds since the agent began to count, memory bytes).
+    `sessions` maps each connected node to its last reported usage: (cumulative CPU nanoseconds, memory bytes).
     """
 
     id: str
@@ -52,26 +48,26 @@ class Row(Struct, frozen=True, array_like=True):
     digest: str = ""
     sessions: dict[str, tuple[int, int]] = {}
     alert: str = ""
-    """What people should know now, "" when nothing is wrong."""
+    """Alerts for operators, one per line. "" if there are none."""
     halves: tuple[tuple[str, ...], ...] = ()
-    """The voters as this replica knows them; while the configuration is joint the new ones and the old ones."""
+    """The voters as this replica knows them. During joint consensus: the new set and the old set."""
     standing: str = Standing.OK.value
-    """What the comparison of the replicas' states says of this one's."""
+    """The result of the state consistency check."""
     election_timeout_ms: int = 0
-    """How long it bears a silent leader now."""
+    """The current adaptive election timeout."""
     program: str = ""
-    """Which one it runs; "" from one that does not say."""
+    """The Skerry version, or "" if the replica does not report it."""
     warning: str = ""
     """Advice that does not make the cluster degraded, such as a slow disk."""
 
 
 class Verdict(Struct, frozen=True):
-    """The state of the quorum.
+    """The health of the quorum.
 
     Attributes:
         available: Whether writes can be committed now.
-        survives: How many more replicas may fail before they cannot.
-        why: Why the cluster is unavailable; empty if it is available.
+        survives: How many more replica failures the cluster tolerates.
+        why: Why the cluster is unavailable, or "" if it is available.
     """
 
     available: bool
@@ -86,16 +82,16 @@ _call_decoder = msgspec.msgpack.Decoder(RowCall)
 
 
 class Roster:
-    """Gathers the rows.
+    """Collect the status of all replicas.
 
     Args:
-        node: this replica's id.
-        members: ids of all replicas, this one included.
-        own: makes this replica's row, without the digest.
-        digest: works out (index, digest) of its state; awaited only when asked for.
-        peers: links to the others.
-        linked: ids of the others to whom a link is up; who is not linked is not waited for.
-        told: takes the sessions that another replica says it holds.
+        node: This replica's ID.
+        members: Returns the IDs of all replicas, including this one.
+        own: Returns this replica's status without the digest.
+        digest: Computes (index, digest) of the local state.
+        peers: The transport to the other replicas.
+        linked: Returns the IDs of the connected peers. Others are not queried.
+        on_sessions: Called with the nodes that another replica reports as connected.
     """
 
     def __init__(
@@ -118,18 +114,18 @@ class Roster:
         self._told = told
 
     def own(self) -> Row:
-        """This replica's own row, without its digest."""
+        """Return this replica's status without the digest."""
         return self._own()
 
     async def serve(self, sender: str, body: bytes) -> bytes:
-        """Answer the call ``row``; raises BadCall."""
+        """Handle the ``row`` (status) RPC. Raises BadRpc."""
         call = decoded(_call_decoder.decode, body)
         if call.sessions is not None:
             self._told(sender, call.sessions)
         return msgspec.msgpack.encode(await self._described(digest=call.digest))
 
     async def sessions(self, *, known: Collection[str], timeout_s: float) -> dict[str, Collection[str]]:
-        """Nodes by the replica that holds their session: this one, and who answers of those that are not `known`."""
+        """Return the connected nodes of this replica and of each responding peer that is not in `known`."""
         held = self._own().sessions
         body = msgspec.msgpack.encode(RowCall(digest=False, sessions=tuple(held)))
         asked = [member for member in self._linked() if member not in known]
@@ -137,7 +133,7 @@ class Roster:
         return {self._node: held, **{row.id: row.sessions for row in rows if row.role != UNREACHABLE}}
 
     async def gather(self, *, timeout_s: float, digest: bool) -> list[Row]:
-        """One row a member, sorted by id, within `timeout_s`."""
+        """Return the status of every member, sorted by ID, within `timeout_s`."""
         body = msgspec.msgpack.encode(RowCall(digest))
         linked = self._linked()
 
@@ -149,7 +145,7 @@ class Roster:
         return list(await asyncio.gather(*(row(member) for member in sorted(self._members()))))
 
     async def _described(self, *, digest: bool) -> Row:
-        """This replica's row; with a digest, `applied_index` is the index that it is of."""
+        """Return this replica's status. With a digest, `applied_index` is the index that the digest covers."""
         if not digest:
             return self._own()
         index, text = await self._digest()
@@ -163,11 +159,10 @@ class Roster:
 
 
 def verdict(rows: Sequence[Row]) -> Verdict:
-    """What the rows mean together.
+    """Evaluate the quorum from the replicas' statuses.
 
-    Writes can be committed when the leader of the highest term that anyone reports says itself
-    that it leads, and a majority of the voters answer and follow it (of the old and of the new voters each, while
-    the configuration is joint).  `survives` is how many of those may fail until that is no longer so.
+    The cluster is available if a replica reports that it leads the highest known term, and a majority of the voters
+    follow it. During joint consensus this must hold for both voter sets.
     """
     answering = [row for row in rows if row.role != UNREACHABLE]
     term = max((row.term for row in answering), default=0)
@@ -187,7 +182,7 @@ def verdict(rows: Sequence[Row]) -> Verdict:
 
 
 def _halves(rows: Sequence[Row], leader: Row | None) -> tuple[tuple[str, ...], ...]:
-    """The voters, as the leader has them, else as the row that knows most; all rows while nobody knows."""
+    """Return the voter sets known to the leader, else to the most up-to-date replica, else all replicas."""
     best = leader or max(rows, key=lambda row: (row.term, row.commit_index), default=None)
     return (best.halves if best else ()) or (tuple(row.id for row in rows),)
 

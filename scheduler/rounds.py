@@ -1,11 +1,3 @@
-"""Many questions to one round trip.
-
-Owns: which questions share a round, and how many rounds are under way.  Must not know: what is asked, or of whom.
-
-A question joins the next round, never one under way, since its answer has to be found after it was asked.  The next
-round begins when one ends, or a while after the last began, where that hangs.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -22,12 +14,15 @@ A = TypeVar("A")
 
 
 class Rounds(Generic[Q, A]):
-    """Batches questions.
+    """Batch concurrent requests into shared round trips.
+
+    A request joins the next round, never a running one, because its response must be determined after it was made. The
+    next round starts when one ends, or after `gap_s` if the last one hangs.
 
     Args:
-        answers: carries out one round: answers in the order of the questions; what it raises goes to all who asked.
-        gap_s: while one hangs, the next begins after so long.
-        together_max: questions in one round.
+        execute: Runs one round and returns the responses in request order. Its errors go to every caller.
+        gap_s: Delay before the next round starts while one is still running.
+        batch_max: Maximum number of requests per round.
     """
 
     def __init__(
@@ -43,13 +38,13 @@ class Rounds(Generic[Q, A]):
         self._timer: asyncio.TimerHandle | None = None
 
     async def ask(self, question: Q) -> A:
-        """The answer, from a round that begins after this call.
+        """Return the response from a round that starts after this call.
 
         Raises:
-            SkerryError: as the round failed, or because too many wait for the next.
+            SkerryError: The round failed, or too many requests are queued.
         """
         if len(self._waiting) >= WAITING_MAX:
-            raise Overloaded("too many wait for a quorum round", hint="ask again later, or another replica")
+            raise Overloaded("too many requests are waiting for a quorum", hint="retry later, or use another replica")
         future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
         self._waiting.append((question, future))
         if self._under_way:
@@ -59,16 +54,18 @@ class Rounds(Generic[Q, A]):
         return await future
 
     async def run(self) -> None:
-        """Carry out rounds until cancelled."""
+        """Run rounds until cancelled."""
         async with asyncio.TaskGroup() as self._group:
             try:
-                self._begin()  # for those who have asked already
+                self._begin()  # serve requests that are already queued
                 await asyncio.get_running_loop().create_future()
             finally:
                 self._group = None
 
     def _begin(self) -> None:
-        """Begin the next round if there are questions; whoever asks before its first step is in it."""
+        """Start the next round if requests are queued. Requests that arrive before its task first runs still join
+        it.
+        """
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -78,7 +75,7 @@ class Rounds(Generic[Q, A]):
             self._group.create_task(self._round())
 
     def _begin_soon(self) -> None:
-        """Begin the next round even if none ends."""
+        """Schedule the next round in case no running one ends."""
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_at(self._began_s + self._gap_s, self._begin)
 
@@ -86,7 +83,7 @@ class Rounds(Generic[Q, A]):
         asked, self._waiting = self._waiting[: self._together_max], self._waiting[self._together_max :]
         if self._waiting:
             self._begin_soon()
-        asked = [each for each in asked if not each[1].done()]  # who waits no more asks nothing
+        asked = [each for each in asked if not each[1].done()]  # drop cancelled requests
         try:
             answers = await self._answers([question for question, _ in asked]) if asked else ()
         except SkerryError as error:

@@ -1,14 +1,9 @@
-"""What a node's agent and a replica say to each other over the session WebSocket.
+"""The messages that an agent and a replica exchange over their WebSocket session, as tagged MessagePack arrays.
 
-Owns: the frames (MessagePack arrays, tagged).  Must not know: sockets, or what either side does.
-
-The agent dials any replica's link port at ``/v1/agents`` with the link token, sends
-`AgentHello`, gets `SessionAccepted` (or the WebSocket closes with a `SessionRefused` before).
-`lc` and `hlc` in `Frame` carry the trace's clocks; `m` is the trace's message id.
-
-Level-triggered (DESIGN.md §8): absence never stops anything; only a `StopOrder` does.  A session begins with the whole
-set, and goes on with what changes.
-Lower (generation, index) pairs of `Desired` are ignored by the agent.
+The agent connects to ``/v1/agents`` on any replica's peer port and sends `AgentHello`. The replica responds with
+`SessionAccepted` or `SessionRefused`. It then sends the node's full desired state, followed by deltas. A workload is
+stopped only by a `StopOrder`, never because it is missing from a message. The agent ignores a `Desired` message with an
+older (generation, index).
 """
 
 from __future__ import annotations
@@ -35,14 +30,14 @@ NOTHING = Capacity(0, 0, 0)
 
 
 class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
-    """Who dials."""
+    """The agent's first message, which describes its node."""
 
     protocol: int
     node: ShortText
     incarnation: str
     boot_id: str
     cluster_id: ShortText
-    """The cluster this node worked for last, or "" (a node of another cluster is refused)."""
+    """The cluster that this node last belonged to, or "". A node of another cluster is rejected."""
     capacity: Capacity
     isolation: str
     isolation_why: str
@@ -50,25 +45,25 @@ class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
     labels: Labels = {}
     taints: Taints = ()
     installation: str = ""
-    """Random id of the agent's directory: two directories never work as one node at a time."""
+    """The random ID of the agent's data directory. Two directories cannot act as the same node at once."""
     gpus: Gpus = NO_GPUS
     takes_changes: bool = False
-    """It understands `Desired.since`; one that does not is told its whole set each time."""
+    """Whether the agent supports deltas (`Desired.since`). If not, it gets the full set each time."""
     pool: PoolName = DEFAULT_POOL
 
 
 class SessionAccepted(Struct, frozen=True, gc=False, array_like=True, tag=2):
-    """The replica holds this session now."""
+    """The replica has accepted the session."""
 
     cluster_id: str
     replica: str
     leader: str | None
     lease_ms: int = 0
-    """How long a renewal will last, to choose a pace by; each confirmation says it for itself."""
+    """The lease duration, from which the agent derives its heartbeat interval. Each confirmation repeats it."""
 
 
 class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
-    """Why not; the WebSocket is closed after it."""
+    """The replica rejects or ends the session, and then closes the WebSocket."""
 
     code: str
     message: str
@@ -76,7 +71,9 @@ class SessionRefused(Struct, frozen=True, gc=False, array_like=True, tag=3):
 
 
 class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
-    """Renewal `number` (monotonic per agent process) with usage: allocation → (cpu_ns, memory_bytes, pids)."""
+    """A lease renewal. `number` increases per agent process. `usage` maps allocations to (cpu_ns, memory_bytes,
+    pids).
+    """
 
     number: Serial
     usage: dict[str, tuple[int, int, int]]
@@ -85,10 +82,10 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True, tag=4):
 
 
 class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
-    """A quorum round that the leader began after it got renewal `number` has succeeded.
+    """Confirms renewal `number`: a quorum round that the leader started after receiving it has succeeded.
 
-    The node's lease lasts `lease_ms` from the *send* of that number, for the registration of that
-    index.  0 ms: the replica's session is good, but nothing is granted.
+    The lease lasts `lease_ms` from when the agent *sent* that heartbeat, and is valid for the registration with log
+    index `registration`. A `lease_ms` of 0 means that the session is healthy but no lease is granted.
     """
 
     number: int
@@ -96,20 +93,20 @@ class HeartbeatConfirmed(Struct, frozen=True, gc=False, array_like=True, tag=5):
     lease_ms: int = 0
     registration: int = 0
     replicas: tuple[str, ...] = ()
-    """Where replicas are reached that joined the cluster later; () = as told last in this session."""
+    """The addresses of replicas that joined after bootstrap, or () if unchanged in this session."""
 
 
 class Assignment(Struct, frozen=True, gc=False, array_like=True):
-    """One allocation the node shall run; `epoch` (the log index of its placement) is the fencing token."""
+    """An allocation that the node must run. `epoch`, the log index of its placement, is the fencing token."""
 
     allocation: str
     epoch: int
     attempt: int
     workload: Workload
     gpus: tuple[int, ...] = ()
-    """Devices of the node that are its own, or that it shares."""
+    """The GPU devices assigned to it, exclusively or shared."""
     booked: Capacity = NOTHING
-    """What it requested of the node: its part where that gets short."""
+    """Its resource requests, which determine its share under contention."""
 
 
 class StopOrder(Struct, frozen=True, gc=False, array_like=True):
@@ -121,9 +118,9 @@ class StopOrder(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
-    """The set for this node at `index`, or how it differs from the one before, sent only after a ReadIndex barrier.
+    """The node's desired state at log `index`, in full or as a delta. Sent only after a read barrier.
 
-    One that is too large for a frame comes in parts, one after another, of the same generation and index.
+    A message too large for one frame is split into consecutive parts with the same generation and index.
     """
 
     generation: int
@@ -131,23 +128,23 @@ class Desired(Struct, frozen=True, gc=False, array_like=True, tag=6):
     assignments: tuple[Assignment, ...]
     stops: tuple[StopOrder, ...]
     registration: int = 0
-    """Index of the node's registration: `stop` workloads start only under a lease for the same one."""
+    """The log index of the node's registration. Fenced workloads start only under a lease for the same one."""
     unsure: tuple[Key, ...] = ()
-    """Attempts that the node has to tell of again, since it was lost."""
+    """The attempts that the node must report again because it was lost."""
     more: bool = False
-    """Another part of the same set follows: what this one does not name, the next may."""
+    """Whether another part of this message follows."""
     since: int = 0
-    """Index of the last message, when only what has changed since is named; 0: the set is whole."""
+    """For a delta, the index of the previous message. 0 for a full set."""
     gone: tuple[Key, ...] = ()
-    """Attempts that were in the set then and are not any more, since the node has reported them over."""
+    """The attempts removed since the previous message, because the node reported their exit."""
 
 
 class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
-    """Reports to commit; the agent resends each until acknowledged.
+    """Status reports to commit. The agent resends the message until it is acknowledged.
 
-    `known_index` is the highest `Desired.index` the agent has seen; `unknown` names
-    (allocation, epoch) pairs that run here but are in no set: the replica applies up to
-    `known_index` first, then answers with a committed stop or an assignment.
+    `known_index` is the highest `Desired.index` that the agent has seen. `unknown` lists the (allocation, epoch) pairs
+    that run on the node but are not in its desired state. The replica first applies up to `known_index`, and then
+    responds to each with a stop order or an assignment.
     """
 
     number: int
@@ -157,25 +154,25 @@ class Status(Struct, frozen=True, gc=False, array_like=True, tag=7):
 
 
 class StatusCommitted(Struct, frozen=True, gc=False, array_like=True, tag=8):
-    """Everything of status `number` is committed and applied at `index`."""
+    """Acknowledges that status `number` was committed and applied at `index`."""
 
     number: int
     index: int
 
 
 class LogsRequest(Struct, frozen=True, gc=False, array_like=True, tag=9):
-    """Read workload output.  `cursor` is "" for the beginning, else as last returned."""
+    """A request for workload logs. `cursor` is "" to read from the start, or the cursor last returned."""
 
     id: int
     allocation: str
     cursor: str
     lines_max: Annotated[int, Meta(ge=1, le=10_000)]
     wait_ms: int
-    """With nothing new, hold the answer up to this long (follow)."""
+    """How long to wait for new lines if there are none."""
 
 
 class LogLine(Struct, frozen=True, gc=False, array_like=True):
-    """One line of output; `t` Unix seconds when the node read it."""
+    """One log line. `t` is when the node read it, in Unix seconds."""
 
     t: float
     stream: str
@@ -183,7 +180,7 @@ class LogLine(Struct, frozen=True, gc=False, array_like=True):
 
 
 class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
-    """Answer to `LogsRequest`; `ended` = no more will come; `error` is a code or ""."""
+    """The response to a `LogsRequest`. `ended` means that no more lines will come. `error` is a code or ""."""
 
     id: int
     lines: tuple[LogLine, ...]
@@ -191,15 +188,15 @@ class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
     ended: bool
     error: str
     current: bool = False
-    """All that was written by now is read; more may come."""
+    """Whether everything written so far has been read."""
 
 
 OWNER_IS = "owner is "
-"""How a replica's `Goodbye.why` begins that sends an agent to its node's owner; the owner's id follows."""
+"""The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
 
 
 class Goodbye(Struct, frozen=True, gc=False, array_like=True, tag=11):
-    """An orderly end: the other side should reconnect elsewhere (replica) or not at all (agent)."""
+    """A graceful close. An agent that receives it reconnects to another replica."""
 
     why: str
 

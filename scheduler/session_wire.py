@@ -1,16 +1,11 @@
-"""One agent's WebSocket: frames in and out, with their trace.
-
-Owns: encoding, clocks, time-outs and closing.  Must not know: what a message means.
-"""
-
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Protocol
 
 from cluster.network import Channel, ChannelClosed
 from raft.errors import ProtocolViolation
 from raft.messages import UNREADABLE
+from scheduler.protocols import Trace
 from scheduler.session import (
     Frame,
     Goodbye,
@@ -23,47 +18,27 @@ from scheduler.session import (
 )
 
 SEND_S = 5.0
-"""An agent that takes no bytes for this long loses its session."""
+"""The session is closed if a send blocks for this long."""
 CLOSE_S = 1.0
 
 
-class Trace(Protocol):
-    """What is needed of `cluster.trace.Tracer`."""
-
-    incarnation: str
-    heartbeat_sample: int
-
-    def emit(self, kind: str, /, **fields: Any) -> str:
-        """Record one event."""
-        ...
-
-    def stamp_send(self) -> tuple[str, int, int]:
-        """Message id and clocks."""
-        ...
-
-    def observe(self, lc: int, hlc: int) -> None:
-        """Merge clocks."""
-        ...
-
-
 class SessionLost(Exception):
-    """The WebSocket is gone, or takes nothing; the session is over."""
+    """The WebSocket is closed or stalled."""
 
 
 class BadFrame(Exception):
-    """The agent sent what no agent sends."""
+    """The agent sent a malformed frame."""
 
 
 class SessionWire:
-    """Frames of one session.
+    """Send, receive and trace the frames of one agent's WebSocket.
 
-    A heartbeat outside the trace's sample comes without an id, and its confirmation goes
-    without one: neither is traced.
+    Heartbeats outside the trace sample carry no message ID. Neither they nor their confirmations are traced.
 
     Args:
-        channel: accepted.
-        trace: of this process.
-        peer: the node, once it said who it is.
+        channel: The accepted WebSocket.
+        trace: This process's tracer.
+        peer: The node ID, once known.
     """
 
     def __init__(self, channel: Channel, trace: Trace, peer: str = "?") -> None:
@@ -85,10 +60,10 @@ class SessionWire:
                     await self._channel.send_bytes(data)
         except (TimeoutError, ConnectionError) as error:
             await self.close("send-failed")
-            raise SessionLost(f"{self.peer} takes no data: {error!r}") from None
+            raise SessionLost(f"{self.peer} is not accepting data: {error!r}") from None
 
     async def receive(self) -> SessionMessage | None:
-        """The next message; None when the agent closed.  Raises BadFrame: not a frame of this protocol."""
+        """Return the next message, or None if the agent closed the connection. Raises BadFrame."""
         try:
             data = await self._channel.receive()
         except ChannelClosed:
@@ -109,15 +84,15 @@ class SessionWire:
         return frame.body
 
     async def refuse(self, code: str, message: str, hint: str) -> None:
-        """Tell why the session ends, and close."""
+        """Send an error and close."""
         await self._last(SessionRefused(code, message, hint), code)
 
     async def goodbye(self, why: str) -> None:
-        """End in order."""
+        """Send `Goodbye` and close."""
         await self._last(Goodbye(why), why)
 
     async def close(self, why: str) -> None:
-        """Close without a word."""
+        """Close without sending a message."""
         try:
             async with asyncio.timeout(CLOSE_S):
                 await self._channel.close(why)
@@ -133,5 +108,5 @@ class SessionWire:
 
 
 def kind_of(body: SessionMessage) -> str:
-    """Name of a message's type."""
+    """Return the name of a message's type."""
     return type(body).__name__

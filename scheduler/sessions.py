@@ -1,11 +1,7 @@
-"""The agents' sessions that this replica holds.
+"""Admit agents and track this replica's sessions, at most one per node.
 
-Owns: admission of agents (credentials, hello, registration), one session a node, and bounds.
-Must not know: what happens inside a session (`scheduler.held_session`), or placement.
-
-A node is registered by a committed command only when its registration differs from what the
-state has: a reconnect after an election writes nothing to the log.  A second session of one
-node replaces the first: an agent that dials again knows better than a half-open connection.
+A registration is committed only if it differs from the stored one, so reconnecting after an election writes nothing to
+the log. A node's new session replaces its old one, which is probably a half-open connection.
 """
 
 from __future__ import annotations
@@ -16,13 +12,17 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from cluster.log import Logger
 from cluster.network import Answer, Knock, NotAnUpgrade, OnKnock
 from raft.errors import SkerryError
 from scheduler.commands import RegisterNode
 from scheduler.dimensions import vector
-from scheduler.held_session import Door, HeldSession, Log, Renews
+from scheduler.held_session import HeldSession
 from scheduler.model import NAME_PATTERN
 from scheduler.pace import Pace
+from scheduler.proposals import Door
+from scheduler.protocols import Trace
+from scheduler.renewals import Renews
 from scheduler.session import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -30,7 +30,7 @@ from scheduler.session import (
     AgentHello,
     SessionAccepted,
 )
-from scheduler.session_wire import BadFrame, SessionLost, SessionWire, Trace
+from scheduler.session_wire import BadFrame, SessionLost, SessionWire
 from scheduler.state import State
 
 SESSIONS_MAX = 10_000
@@ -41,13 +41,13 @@ GOODBYE_S = 1.0
 CLOSE_S = 1.0
 AMOUNT_MAX = 1 << 50
 REPORTS_APART_S = 0.05
-"""Reports of all nodes go to the log together, and no sooner than so long after the last: they are most of it."""
+"""Minimum interval between batches of status reports, which make up most of the log."""
 
 _NODE = re.compile(NAME_PATTERN)
 
 
 class SessionDenied(SkerryError):
-    """An agent is not admitted; the code says why."""
+    """An agent was not admitted. The code gives the reason."""
 
     def __init__(self, code: str, message: str, hint: str) -> None:
         super().__init__(message, hint=hint)
@@ -55,21 +55,21 @@ class SessionDenied(SkerryError):
 
 
 class Sessions:
-    """All sessions of this replica.
+    """All agent sessions of this replica.
 
     Args:
-        replica: this replica's id.
-        state: the replicated state, read-only here.
-        door: proposals and barriers.
-        authorize: raises SkerryError unless this Authorization header carries the link token.
-        refused: turns such an error into an HTTP answer.
-        cluster: (cluster id or "" before the cluster is formed, generation).
-        leader: the leader as far as known.
-        wait_applied: returns once an index is applied here.
-        wall_ms: Unix milliseconds, for people.
-        renewals: gets renewals confirmed.
-        added: addresses of the replicas that joined later, which agents are told.
-        lease_ms: how long a renewal lasts, told to agents for their pace.
+        replica: This replica's ID.
+        state: The replicated state, read-only here.
+        proposer: Commits commands and runs read barriers.
+        authorize: Raises SkerryError unless the Authorization header carries the peer token.
+        error_response: Converts an error to an HTTP response.
+        cluster: Returns (cluster ID, generation). The ID is "" before bootstrap.
+        leader: Returns the current leader, if known.
+        wait_applied: Waits until an index is applied locally.
+        wall_ms: Unix milliseconds, for display only.
+        renewals: Forwards lease renewals to the leader.
+        added: Returns the addresses of the replicas that joined after bootstrap.
+        lease_ms: The lease duration, from which agents derive their heartbeat interval.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Sessions:
         state: State,
         door: Door,
         trace: Trace,
-        log: Log,
+        log: Logger,
         authorize: Callable[[str], None],
         refused: Callable[[SkerryError], Answer],
         cluster: Callable[[], tuple[str, int]],
@@ -114,23 +114,23 @@ class Sessions:
         self._suspended = ""
 
     def sockets(self) -> dict[str, OnKnock]:
-        """For the links listener."""
+        """Return the WebSocket handlers for the peer listener."""
         return {SESSION_PATH: self._handle}
 
     def usage(self) -> dict[str, tuple[int, int]]:
-        """Nodes whose session is held here, with (CPU nanoseconds, memory bytes) as last reported."""
+        """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
         return {node: session.node_usage for node, session in sorted(self._by_node.items())}
 
     def held(self) -> Mapping[str, HeldSession]:
-        """All sessions held here, by node."""
+        """Return all sessions by node."""
         return self._by_node
 
     def get(self, node: str) -> HeldSession | None:
-        """The session of `node`, if it is held here."""
+        """Return the session of `node`, if it is connected to this replica."""
         return self._by_node.get(node)
 
     def applied(self, index: int) -> None:
-        """The state has moved on to `index`: mark the sessions whose node it touched."""
+        """Mark the sessions of nodes that changed up to `index` as dirty."""
         if self._by_node:
             for node in self._state.changed_nodes(self._seen_index):
                 if (session := self._by_node.get(node)) is not None:
@@ -138,12 +138,12 @@ class Sessions:
         self._seen_index = index
 
     async def close(self) -> None:
-        """Send every agent elsewhere: the replica stops."""
+        """Disconnect all agents because the replica is stopping."""
         self._stopping = True
         await self._end_all("stopping")
 
     async def suspend(self, why: str) -> None:
-        """Send every agent elsewhere, and admit none until `resume`."""
+        """Disconnect all agents and admit none until `resume`."""
         self._suspended = why
         await self._end_all(why)
 
@@ -171,20 +171,24 @@ class Sessions:
             channel = await knock.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
             await self._talk(SessionWire(channel, self._trace))
         except NotAnUpgrade:
-            return self._refused(SessionDenied("bad-hello", "not a WebSocket upgrade", "only agents dial this path"))
+            return self._refused(SessionDenied("bad-hello", "not a WebSocket upgrade", "this path is only for agents"))
         except (ConnectionError, TimeoutError, SessionLost) as error:
             self._log.info("an agent's connection broke", why=repr(error))
-            return Answer(400)  # nobody reads it
+            return Answer(400)  # the connection is gone, so this is never sent
         finally:
             self._open -= 1
         return None
 
     def _admits(self, more: int = 1) -> None:
-        """Raises SessionDenied unless this replica takes `more` agents now."""
+        """Raise SessionDenied unless this replica can accept `more` additional agents."""
         if self._suspended:
-            raise SessionDenied("state-diverged", f"replica {self._replica}: {self._suspended}", "dial another one")
+            raise SessionDenied(
+                "state-diverged", f"replica {self._replica}: {self._suspended}", "connect to another replica"
+            )
         if self._stopping or self._open + more > self._sessions_max:
-            raise SessionDenied("overloaded", f"replica {self._replica} takes no more agents", "dial another one")
+            raise SessionDenied(
+                "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"
+            )
 
     async def _talk(self, wire: SessionWire) -> None:
         try:
@@ -217,7 +221,7 @@ class Sessions:
                 await older.end("replaced")
             await wire.send(SessionAccepted(cluster_id, self._replica, self._leader(), self._lease_ms))
             self._trace.emit("conn", peer=hello.node, what="opened", why="session")
-            self._log.info("holding a session", node=hello.node, incarnation=hello.incarnation)
+            self._log.info("a session started", node=hello.node, incarnation=hello.incarnation)
             why = await session.serve()
         finally:
             if self._by_node.get(hello.node) is session:
@@ -226,7 +230,7 @@ class Sessions:
             self._log.info("a session ended", node=hello.node, why=why)
 
     async def _hello(self, wire: SessionWire) -> AgentHello:
-        """The first frame, checked."""
+        """Receive and validate the first frame."""
         try:
             async with asyncio.timeout(HELLO_S):
                 hello = await wire.receive()
@@ -235,7 +239,7 @@ class Sessions:
                 "bad-frame", f"the hello cannot be read: {error}", "upgrade the replicas before the agents"
             ) from None
         if not isinstance(hello, AgentHello):
-            raise SessionDenied("bad-frame", "a session begins with AgentHello", "only agents dial this path")
+            raise SessionDenied("bad-frame", "a session begins with AgentHello", "this path is only for agents")
         wire.peer = hello.node
         await self._check(hello)
         return hello
@@ -253,14 +257,14 @@ class Sessions:
         if hello.cluster_id not in ("", cluster_id):
             raise SessionDenied(
                 "wrong-cluster",
-                f"the agent works for cluster {hello.cluster_id}, this is {cluster_id}",
+                f"the agent belongs to cluster {hello.cluster_id}, but this is {cluster_id}",
                 "point it at its own cluster, or give it a fresh directory",
             )
         if not _NODE.fullmatch(hello.node) or not all(0 <= amount < AMOUNT_MAX for amount in vector(hello.capacity)):
             raise SessionDenied("bad-hello", "node name or capacity is out of range", "names are DNS labels")
 
     async def _formed(self) -> str:
-        """The id of a cluster that is just being formed: agents start together with its first replicas."""
+        """Wait for bootstrap and return the cluster ID. Agents often start together with the first replicas."""
         with contextlib.suppress(SkerryError):
             await self._door.barrier(timeout_s=BARRIER_S)
         cluster_id, _ = self._cluster()
@@ -269,7 +273,7 @@ class Sessions:
         return cluster_id
 
     async def _register(self, hello: AgentHello) -> None:
-        """Make the committed registration equal to the hello."""
+        """Commit the hello's registration unless it is already stored."""
         await self._door.barrier(timeout_s=BARRIER_S)
         known = self._state.registration(hello.node)
         if known is not None and not known.lost_index and _same(known, hello):
@@ -296,7 +300,7 @@ class Sessions:
 
 
 def _same(known: Any, hello: AgentHello) -> bool:
-    """Whether the committed registration says what the hello says."""
+    """Return whether the stored registration matches the hello."""
     fields = (
         "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
         "installation", "gpus", "pool",

@@ -1,11 +1,7 @@
-"""Deciding who owns the arcs: what only the leader does about shards.
+"""The controller that assigns shards to the live replicas.
 
-Owns: which replicas count as live, and when a new owner set is proposed.
-Must not know: how links are watched, what an owner does, or the rule how often arcs move
-(`cluster.shards`).
-
-A replica is live while the leader has links with it both ways and it follows the log; it is given up
-after `DEAD_S` without.  A new leader gives everybody that long.
+A replica is live while it has healthy links with the leader and follows the log. It counts as dead after `DEAD_S`
+without that. A new leader gives every current owner the same time.
 """
 
 from __future__ import annotations
@@ -13,28 +9,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from cluster.log import Logger
 from cluster.shards import next_owners
 from raft.errors import SkerryError
 from scheduler.commands import SetOwners, encode
-from scheduler.placer import Log
 from scheduler.proposals import Consensus
 from scheduler.state import State
 
-LOOK_S = 0.1
+POLL_S = 0.1
 LOOK_WELL_S = 0.25
-"""While every replica is live."""
+"""Poll interval while every replica is live."""
 DEAD_S = 1.0
 FIRST_S = 2.0
-"""How long the first owners wait for replicas that still start."""
+"""How long the first assignment waits for replicas that are still starting."""
 PROPOSE_S = 5.0
 
 
 class Liveness:
-    """Who counts as live, from who is seen to be (pure; one reign).
+    """Track which replicas are live during one leadership term. Does no I/O.
 
     Args:
-        node: this replica, always live.
-        owners: owners at the reign's start, who have `DEAD_S` to show themselves.
+        node: This replica, which is always live.
+        owners: The owners at the start of the term. They have `DEAD_S` to show up.
     """
 
     def __init__(self, node: str, owners: Sequence[str], now_s: float) -> None:
@@ -42,7 +38,7 @@ class Liveness:
         self._seen_s = dict.fromkeys(owners, now_s)
 
     def live(self, following: Sequence[str], now_s: float) -> tuple[str, ...]:
-        """Take in who follows now; returns the live replicas, sorted."""
+        """Record the replicas that follow the log now, and return the live ones, sorted."""
         for replica in (*following, self._node):
             self._seen_s[replica] = now_s
         self._seen_s = {replica: at for replica, at in self._seen_s.items() if now_s - at < DEAD_S}
@@ -50,15 +46,15 @@ class Liveness:
 
 
 class OwnerKeeper:
-    """Keeps the owner set in agreement with who is live, during one reign.
+    """Keep the set of shard owners equal to the set of live replicas.
 
     Args:
-        node: this replica's id; it leads and has applied what was committed before its reign.
-        consensus: its driver.
-        members: ids of all replicas.
-        following: ids of the other replicas that are linked both ways and follow the log.
-        count_live: told who is live, at every look; None at the end of the reign.
-        owners_max: how many own arcs at most; 0 = all that are live.
+        node: This replica's ID.
+        consensus: The local Raft driver.
+        members: Returns the IDs of all replicas.
+        following: Returns the peers that have healthy links and follow the log.
+        on_live: Called with the live replicas after every poll, and with None when leadership ends.
+        owners_max: Maximum number of owners, or 0 for no limit.
     """
 
     def __init__(
@@ -72,10 +68,10 @@ class OwnerKeeper:
         count_live: Callable[[tuple[str, ...] | None], None],
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
-        log: Log,
-        owners_max: int = 0,
+        log: Logger,
+        shard_owners_max: int = 0,
     ) -> None:
-        self._owners_max = owners_max
+        self._owners_max = shard_owners_max
         self._node = node
         self._consensus = consensus
         self._state = state
@@ -87,7 +83,7 @@ class OwnerKeeper:
         self._log = log
 
     async def run(self) -> None:
-        """Look and decide until cancelled."""
+        """Poll and reassign shards until cancelled."""
         started_s = self._now_s()
         liveness = Liveness(self._node, self._state.books.shards.owners, started_s)
         try:
@@ -97,15 +93,16 @@ class OwnerKeeper:
                 complete = all(member in live for member in self._members())
                 if complete or self._state.books.shards.epoch or now_s - started_s >= FIRST_S:
                     await self._settle(live)
-                self._count_live(live)  # after settling: what has a new owner needs no guardian
-                await asyncio.sleep(LOOK_WELL_S if complete else LOOK_S)
+                # after reassigning, so that the leader does not cover shards that have a new owner
+                self._count_live(live)
+                await asyncio.sleep(LOOK_WELL_S if complete else POLL_S)
         finally:
             self._count_live(None)
 
     async def _settle(self, live: tuple[str, ...]) -> None:
-        """Propose the owner set that `live` calls for, if it may change now."""
+        """Propose a new owner set if `live` calls for one and the rate limit allows it."""
         shards = self._state.books.shards
-        if self._owners_max:  # whoever owns arcs already keeps them; then this leader, who needs nobody to commit
+        if self._owners_max:  # prefer current owners, then the leader, which commits without forwarding
             ranked = sorted(live, key=lambda replica: (replica not in shards.owners, replica != self._node, replica))
             live = tuple(ranked[: self._owners_max])
         owners = next_owners(shards.history, live, self._wall_ms())
@@ -114,7 +111,7 @@ class OwnerKeeper:
         command = SetOwners(shards.epoch + 1, owners, self._node, _why(shards.owners, owners), self._wall_ms())
         try:
             await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)
-        except SkerryError as error:  # the next look decides again, from the state of then
+        except SkerryError as error:  # the next poll tries again
             self._log.warning("new owners were not committed", code=error.code, why=error.message)
 
 

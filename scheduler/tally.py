@@ -1,10 +1,3 @@
-"""What became of the plans of one replica, for metrics to read when they are scraped.
-
-Owns: the counts, and what an outcome is.  Must not know: metric names, or how a plan is made.
-
-A plan is counted by who proposed it, not at apply: so the replicas' counts add up, and a replayed log counts nothing.
-"""
-
 from __future__ import annotations
 
 from collections import Counter
@@ -18,19 +11,23 @@ from scheduler.state.preempting import victims_of
 from scheduler.state.results import PlanResult
 
 OUTCOMES: Final = ("placed", "spare", "nominated", "refused", "error")
-"""On the node chosen; on a spare; room is being made; refused at apply; its plan is not known to be committed."""
+"""Placed on the chosen node; placed on a spare; waiting for preemption; rejected at apply; not known to be
+committed.
+"""
 _WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
 
 
 class Tally:
-    """Counted since the replica started.
+    """Statistics of this replica's plans since it started, exported as metrics.
+
+    The proposer counts a plan, not apply. So the replicas' counts add up, and replaying the log counts nothing.
 
     Attributes:
-        outcomes: proposed placements, by `OUTCOMES`.
-        refusals: those refused, by code.
-        victims: attempts that were stopped to make room.
-        latency: from a job's submission, or the time its run was due, to the first placement of each allocation.
-        plans: from proposing a plan until it is applied here.
+        outcomes: Proposed placements, by `OUTCOMES`.
+        rejections: Rejected placements, by code.
+        victims: Attempts stopped by preemption.
+        latency: From a job's submission or scheduled time to the first placement of each allocation.
+        plans: From proposing a plan until it is applied locally.
     """
 
     def __init__(self) -> None:
@@ -41,11 +38,11 @@ class Tally:
         self.plans = Durations()
 
     def failed(self, plan: Plan) -> None:
-        """A plan was not committed, or nobody knows."""
+        """Count a plan that was not committed, or whose outcome is unknown."""
         self.outcomes["error"] += len(plan.placements)
 
     def applied(self, books: Books, plan: Plan, result: PlanResult, now_ms: int) -> None:
-        """A plan is in the books, which may have moved on since; `now_ms` are Unix milliseconds."""
+        """Count an applied plan. The store may have advanced since. `now_ms` is in Unix milliseconds."""
         spare = sum(_is_on_spare(books, each, result.index) for each in plan.placements if each.spares)
         nominated = len(plan.placements) - len(result.placed) - len(result.refused)
         self.outcomes["placed"] += len(result.placed) - spare
@@ -60,7 +57,8 @@ class Tally:
         first = Counter([allocation.rpartition(".")[0] for allocation, attempt, _ in result.placed if attempt == 1])
         for name, count in first.items():
             if (job := books.jobs.get(name)) is not None and job.submitted_ms:
-                waited_ms = max(0, now_ms - max(job.submitted_ms, job.standing.run_ms))  # by two replicas' clocks
+                # measured across two replicas' clocks
+                waited_ms = max(0, now_ms - max(job.submitted_ms, job.standing.run_ms))
                 self.latency.observe(waited_ms / 1000, now_ms / 1000, count)
 
 

@@ -1,11 +1,8 @@
-"""What an agent was told to do in its session, and what is news to it.
+"""Compute the desired-state messages that a replica sends to an agent.
 
-Owns: the difference between what was told last and what the state says now, and its frames.
-Must not know: when something is told, or by which session.
-
-The first message holds the whole set of the node, each later one what has changed since the one before: so it costs
-what changed, however much runs there.  Absence still stops nothing: an attempt is *gone* only once its node itself has
-reported it over.
+The first message of a session holds the node's full set of allocations. Later ones hold only the changes, so their cost
+does not depend on how much runs on the node. An attempt is listed as *gone* only after the node itself has reported its
+exit.
 """
 
 from __future__ import annotations
@@ -26,13 +23,13 @@ DESIRED_BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
 
 
 class Told:
-    """What the agent of a registered node was told; nothing yet.
+    """Track what one agent has been sent, and compute the next delta.
 
     Args:
-        state: the replicated state.
-        node: whose agent.
-        generation: of the cluster; orders sets together with their index.
-        takes_changes: whether the agent understands them; if not, it is told the whole set each time.
+        state: The replicated state.
+        node: The agent's node, which must be registered.
+        generation: The cluster generation. With the log index, it orders the messages.
+        takes_changes: Whether the agent supports deltas. If not, it gets the full set each time.
     """
 
     def __init__(self, state: State, node: str, generation: int, *, takes_changes: bool) -> None:
@@ -41,24 +38,24 @@ class Told:
         self._generation = generation
         self._takes_changes = takes_changes
         self._books: Books | None = None
-        """Of which it was told; a snapshot brings other ones, with other rows."""
+        """The store that the sent rows refer to. A snapshot restore replaces it and renumbers the rows."""
         self.forget()
 
     def forget(self) -> None:
-        """Have everything told again."""
+        """Make the next message a full set."""
         self._index = 0
-        """Of the state, when it was told last; 0: never."""
+        """The log index of the last message, or 0 if none was sent."""
         self._registration = 0
         self._duties: dict[int, Assignment | StopOrder] = {}
-        """By row."""
+        """Sent assignments and stop orders, by attempt row."""
         self._records: dict[Key, int] = {}
-        """As `StopRecords.of` had them."""
+        """Sent stop records for workloads that the state does not know."""
         self._unsure: tuple[Key, ...] = ()
 
     def is_news(self) -> bool:
-        """Whether there is anything for the agent to do.
+        """Return whether the agent has anything new to do.
 
-        What is over it has said itself: it hears that this was taken in, and is told so along with the next news.
+        Exited attempts do not count: the agent reported them itself, and they are listed as gone in the next message.
         """
         books = self._state.books
         if books is not self._books or not self._index:
@@ -79,7 +76,7 @@ class Told:
         return told is not None and told.epoch == epoch
 
     def next(self) -> Desired | None:
-        """What to tell it now, which counts as told from here on; None: nothing."""
+        """Return the next message and record it as sent, or None if nothing changed."""
         if self._state.books is not self._books:
             self._books = self._state.books
             self.forget()
@@ -99,7 +96,7 @@ class Told:
             self._stop_records(records, gone, changed)
         if since and not gone and not changed and registration == self._registration:
             return None
-        if self._unsure or not since:  # only a loss makes a node's attempts unknown, and that ends the session
+        if self._unsure or not since:  # attempts become unknown only when the node is lost, which ends the session
             self._unsure = unsure(books, slot)
         self._index, self._registration = self._state.index, registration
         return Desired(
@@ -114,9 +111,12 @@ class Told:
         )
 
     def _attempts(self, books: Books, slot: int) -> tuple[list[Key], list[Assignment | StopOrder]]:
-        """Take in which attempts are over, and which are new or have to stop now; nothing else of them ever changes."""
+        """Return the attempts that are gone, and those that are new or must now stop. Attempts change in no other
+        way.
+        """
         rows, duties, new = books.nodes.rows[slot], self._duties, []
-        for row, epoch in reversed(rows.items()):  # the newest come last: what follows one that was told is new
+        # rows are in creation order, so all rows after the last sent one are new
+        for row, epoch in reversed(rows.items()):
             if self._is_told(row, epoch):
                 break
             new.append(row)
@@ -134,15 +134,15 @@ class Told:
         return gone, changed
 
     def _stop_records(self, records: dict[Key, int], gone: list[Key], changed: list[Assignment | StopOrder]) -> None:
-        """Add what there is to stop that the state does not know."""
+        """Add the changes in stop records for workloads that the state does not know."""
         before, self._records = self._records, records
         gone += [key for key in before if key not in self._records]
         changed += [StopOrder(*key, at) for key, at in self._records.items() if before.get(key) != at]
 
 
 def frames(wanted: Desired) -> Iterator[Desired]:
-    """Cut what is too large for a frame; all but the last say that more follows."""
-    few = len(wanted.assignments) * COMMAND_BYTES_MAX <= DESIRED_BYTES_MAX  # each came in a command
+    """Split a message that is too large for one frame. All parts but the last have `more` set."""
+    few = len(wanted.assignments) * COMMAND_BYTES_MAX <= DESIRED_BYTES_MAX  # each assignment fitted in a command
     if few or len(msgspec.msgpack.encode(wanted.assignments)) <= DESIRED_BYTES_MAX:
         yield wanted
         return

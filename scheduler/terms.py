@@ -1,8 +1,3 @@
-"""What consensus and leases are told of a replica's configuration.
-
-Owns: that translation, units among it.  Must not know: the file, or the parts that are told.
-"""
-
 from __future__ import annotations
 
 from cluster.settings import Config
@@ -11,7 +6,7 @@ from scheduler.leases import MS_NS, Rules
 
 
 def core_config(config: Config, store_id: str, *, founds: bool = True) -> CoreConfig:
-    """What consensus is told, from the configuration; `founds` of a store that took no damaged one's place."""
+    """Build the Raft configuration. `bootstrap` says whether this store may help to bootstrap a new cluster."""
     raft = config.raft
     return CoreConfig(
         id=config.replica.id,
@@ -30,7 +25,7 @@ def core_config(config: Config, store_id: str, *, founds: bool = True) -> CoreCo
         snapshot_entries=raft.snapshot_entries,
         snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
         snapshot_bytes_per_s=raft.snapshot_bytes_per_s,
-        keep_tail_entries=raft.keep_tail_entries,
+        snapshot_catchup_entries=raft.snapshot_catchup_entries,
         digest_every=raft.digest_every,
         lease_ns=raft.read_lease_ms * 1_000_000,
         lease_drift_ppm=config.lease.drift_ppm,
@@ -38,12 +33,12 @@ def core_config(config: Config, store_id: str, *, founds: bool = True) -> CoreCo
 
 
 def lease_rules(config: Config) -> Rules:
-    """The terms of leases, from the configuration."""
+    """Build the lease timing from the configuration."""
     lease = config.lease
     allowance_ms = lease.reconnect_allowance_ms or lease.duration_ms * 3 // 2
     return Rules(
         lease_ns=lease.duration_ms * MS_NS,
         reconnect_ns=allowance_ms * MS_NS,
         drift_ppm=lease.drift_ppm,
-        delta_ns=lease.delta_ms * MS_NS,
+        delta_ns=lease.fence_margin_ms * MS_NS,
     )

@@ -1,9 +1,7 @@
-"""Starting jobs whose time has come, on the leader.
+"""The controller that starts periodic (cron) jobs.
 
-Owns: when the state is told so.  Must not know: what a schedule means (`scheduler.timetable`), or what a run is.
-
-Level-triggered: what is due follows from the applied state and the clock, so a run that came due while nobody led is
-made up for, once, by the next leader.  If the clock is set back, schedules are rewound to it.
+Due runs are derived from the applied state and the clock, so a new leader makes up once for runs missed while there was
+no leader. If the clock is set back, schedules are rewound to match.
 """
 
 from __future__ import annotations
@@ -24,11 +22,11 @@ CLOCK_CHECK_S = 1.0
 """Longest sleep while any job has a schedule: the wall clock may be stepped."""
 RETRY_S = 0.1
 AT_ONCE = 64
-"""Jobs whose times are worked out, or whose runs are started, at a time: a few milliseconds."""
+"""Jobs evaluated or started per batch. A batch takes a few milliseconds."""
 
 
 class _Next(NamedTuple):
-    """When a job runs next, and after which moment that was worked out."""
+    """A job's next run time, and the time from which it was computed."""
 
     at_ms: float
     since_ms: int
@@ -38,17 +36,17 @@ class _Next(NamedTuple):
 
 
 class Timekeeper(Housekeeper):
-    """One replica's."""
+    """Propose the runs of periodic jobs when they are due."""
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
         self._next: dict[int, _Next] = {}
-        """By job number; one that was stopped may stay until its time."""
+        """By job number. A stopped job's entry may remain until it falls due."""
         self._seen = 0
-        """The stamp of the last change in `JobTable.timed` that was taken in."""
+        """The stamp of the last change to periodic jobs that was processed."""
 
     def applied(self, index: int) -> None:
-        """The state moved on; of interest only where jobs run by the clock, and one of them was changed."""
+        """Wake the loop if a periodic job has changed."""
         if self._state.books.jobs.timed_stamp != self._seen:
             self._woken.ring()
 
@@ -77,11 +75,11 @@ class Timekeeper(Housekeeper):
 
     def _schedule(self, job: JobRecord, since_ms: int) -> None:
         with self._state.books.jobs.guard(job, "evaluating its schedule"):
-            at_ms = next_ms(job.spec.timetable, since_ms)
+            at_ms = next_ms(job.spec.cron, since_ms)
         self._next[job.number] = _Next(inf if at_ms is None else at_ms, since_ms)
 
     async def _take_in(self) -> None:
-        """Work out anew when those run next that were changed; there may be thousands when a reign begins."""
+        """Recompute the next run of each changed job. There may be thousands at the start of a term."""
         jobs = self._state.books.jobs
         changed = list(takewhile(lambda one: one[1] > self._seen, reversed(jobs.timed.items())))
         self._seen = jobs.timed_stamp
@@ -95,18 +93,18 @@ class Timekeeper(Housekeeper):
             self._next = {number: comes for number, comes in self._next.items() if number in jobs.timed}
 
     def _due(self, now_ms: int) -> tuple[Run, ...]:
-        """What is due, as far as one command goes."""
+        """Return the due runs, up to one batch."""
         jobs, due = self._state.books.jobs, list[Run]()
         for number in [number for number, comes in self._next.items() if comes.is_due(now_ms)]:
             job, comes = jobs.by_number.get(number), self._next[number]
             if job is None or number not in jobs.timed:
                 del self._next[number]
-            elif jobs.timed[number] <= self._seen:  # else it was changed again by now
+            elif jobs.timed[number] <= self._seen:  # otherwise it has changed again since
                 if must_rewind(comes.since_ms, now_ms):
                     due.append(Run(job.id, job.version, now_ms, rewind=True))
                 else:
                     with jobs.guard(job, "evaluating its schedule"):
-                        due.append(Run(job.id, job.version, last_ms(job.spec.timetable, now_ms) or int(comes.at_ms)))
+                        due.append(Run(job.id, job.version, last_ms(job.spec.cron, now_ms) or int(comes.at_ms)))
                 if len(due) == AT_ONCE:
                     break
         return tuple(due)
@@ -115,7 +113,7 @@ class Timekeeper(Housekeeper):
 def next_run_ms(job: JobRecord, now_ms: int) -> int | None:
     """Return the next time after `now_ms` at which a scheduled job will run."""
     cursor_ms = job.standing.cursor_ms
-    at_ms = next_ms(job.spec.timetable, now_ms if must_rewind(cursor_ms, now_ms) else max(cursor_ms, now_ms))
+    at_ms = next_ms(job.spec.cron, now_ms if must_rewind(cursor_ms, now_ms) else max(cursor_ms, now_ms))
     while at_ms is not None and at_ms in job.standing.recent_runs_ms:
-        at_ms = next_ms(job.spec.timetable, at_ms)
+        at_ms = next_ms(job.spec.cron, at_ms)
     return at_ms

@@ -1,7 +1,4 @@
-"""When jobs run that run by the clock: five fields as in crontab(5), or six with seconds first, in a time zone.
-
-Owns: checking a job file's schedule, and the moments that it means.
-Must not know: jobs that run already, or what time it is now except when told.
+"""Validate and evaluate cron schedules: five fields as in crontab(5), or six with seconds first, in a time zone.
 
 Daylight saving time follows Debian's cron(8). A schedule with a fixed hour and minute runs once: right after a skipped
 interval, or in the first pass of a repeated one. A schedule whose hour or minute starts with ``*`` runs whenever the
@@ -39,15 +36,15 @@ _SHORT: Final = {
 
 
 def resolve_timetable(spec: JobSpec) -> Timetable:
-    """The schedule of a job file.
+    """Validate and resolve a job's schedule.
 
     Raises:
-        JobFileError: it is none, never comes, or is of a service.
+        JobFileError: The schedule is invalid, never fires or belongs to a service.
     """
     if spec.schedule is None:
         for name, value in (("timeZone", spec.time_zone), ("concurrencyPolicy", spec.concurrency_policy)):
             if value is not None:
-                raise JobFileError(f"{name} is of use with a schedule alone", hint="add a schedule", field=name)
+                raise JobFileError(f"{name} requires a schedule", hint="add a schedule", field=name)
         return ONCE
     if spec.kind != "batch":
         raise JobFileError(
@@ -65,7 +62,8 @@ def _check(timetable: Timetable) -> None:
         _zone(timetable.zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise JobFileError(
-            f"timeZone {timetable.zone!r} is not known here", hint="name a zone such as Europe/Zurich, or leave it out",
+            f"timeZone {timetable.zone!r} is not a known time zone",
+            hint="name a zone such as Europe/Zurich, or leave it out",
             field="timeZone",
         ) from None  # fmt: skip
     try:
@@ -79,12 +77,12 @@ def _check(timetable: Timetable) -> None:
         ) from None
     if not comes:
         raise JobFileError(
-            f"schedule {timetable.schedule!r} never comes", hint="look at its day and month", field="schedule"
+            f"schedule {timetable.schedule!r} never fires", hint="check its day and month", field="schedule"
         )
 
 
 def next_ms(timetable: Timetable, after_ms: int) -> int | None:
-    """The first moment after `after_ms`, both in Unix milliseconds; None when there is none."""
+    """Return the first scheduled time after `after_ms`, or None. Times are Unix milliseconds."""
     try:
         return 1000 * _first_s(timetable.schedule, _zone(timetable.zone), after_ms // 1000 + 1)
     except (StopIteration, OverflowError):  # no match in 50 years, or past the year 9999

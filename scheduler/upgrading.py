@@ -1,7 +1,6 @@
-"""What may be written into the log while the replicas run different programs (scheduler/DESIGN.md, Upgrades).
+"""Keep commands that some replica cannot apply out of the log during a rolling upgrade.
 
-Owns: the refusal of a command that some replica would have to stop over, and by which version an entry is applied.
-Must not know: how replicas tell what they know (`cluster.framing.Hello`), or what a command does.
+See "Upgrades" in scheduler/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -13,20 +12,20 @@ from scheduler import commands
 from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 
 SILENT = 6
-"""What programs know that do not say it."""
+"""The command version assumed for replicas that do not announce one."""
 
 
 class Agreement:
     """Validate every proposal, local or forwarded, before the leader appends it.
 
-    Only replicas that are linked to it count: nothing is committed without a majority, and who is away may come back
-    with another program.  If not, it stops over what it does not know, and loses nothing.
+    Only connected replicas count. A disconnected one may return upgraded. If it does not, it stops at the first unknown
+    command without losing data.
 
     Args:
-        node: this replica's id.
-        others: the newest version that each other replica knows that is linked to this one; 0: it does not say.
+        node: This replica's ID.
+        others: Returns the newest command version of each connected replica, 0 if it announces none.
         rules: `commands.RULES`.
-        check: raises a `SkerryError` to reject a well-formed command.
+        check: Raises a `SkerryError` to reject a well-formed command.
     """
 
     def __init__(
@@ -43,13 +42,13 @@ class Agreement:
         self._rules = rules
 
     def admitted(self, data: bytes) -> bytes:
-        """Decode a proposal fully and encode it again, with the newest rules that all replicas know.
+        """Decode a proposal and encode it again with the newest rules that all replicas support.
 
-        Encoding it again keeps bytes that the decoder skipped, such as unknown fields, out of the log.
+        Re-encoding keeps bytes that the decoder skipped, such as unknown fields, out of the log.
 
         Raises:
-            BadCommand: it is not a valid command.
-            NotUpgraded: a replica would stop over it.
+            BadCommand: The command is invalid.
+            NotUpgraded: A replica does not support the command.
         """
         try:
             envelope = commands.opened(data)
@@ -70,6 +69,6 @@ class Agreement:
 
 def _not_upgraded(replicas: list[str]) -> NotUpgraded:
     return NotUpgraded(
-        f"{', '.join(replicas)} would not understand this: a replica of an older program stops over it",
-        hint="upgrade all replicas first; `skerry status` shows what each one runs",
+        f"{', '.join(replicas)} cannot apply this command: it needs a newer version of Skerry",
+        hint="upgrade all replicas first; `skerry status` shows their versions",
     )

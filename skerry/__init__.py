@@ -1,1 +1,1 @@
-"""The public face: the command line and the Python client."""
+"""Skerry's user-facing package: the command line, the Python client and the local development cluster."""

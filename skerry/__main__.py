@@ -1,7 +1,4 @@
-"""``skerry`` and ``python -m skerry``.
-
-Owns: the process's entry and its last resort for errors.  Must not know: any command.
-"""
+"""The entry point of ``skerry`` and ``python -m skerry``."""
 
 from __future__ import annotations
 
@@ -9,15 +6,15 @@ import sys
 
 
 def main() -> None:
-    """Run the command line and exit with the contract's code."""
+    """Run the command line and exit with its exit code."""
     try:
         from skerry import startup
 
-        if why := startup.problem():
+        if why := startup.check_environment():
             print(f"skerry: {why}", file=sys.stderr)
             sys.exit(70)
         from skerry.cli.root import run
-    except KeyboardInterrupt:  # modules take a while to load on a busy machine
+    except KeyboardInterrupt:  # imports can be slow on a busy machine
         print("interrupted", file=sys.stderr)
         sys.exit(130)
     sys.exit(run(sys.argv[1:]))

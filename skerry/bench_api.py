@@ -24,19 +24,19 @@ TIMEOUT_S = 10.0
 
 
 class Value(Struct):
-    """What is under a key, as JSON."""
+    """The value stored under a key."""
 
     value: str
 
 
 class Written(Struct):
-    """Where a write was committed."""
+    """The log index at which a write was committed."""
 
     index: int
 
 
 class BenchApi:
-    """Serves values of one replica."""
+    """Serve one replica's key-value store."""
 
     def __init__(self, node: str, driver: Driver, values: Values, token: str) -> None:
         self._driver = driver
@@ -70,5 +70,5 @@ class BenchApi:
     def _found(self, key: bytes) -> bytes:
         found = self._values.table.get(key)
         if found is None:
-            raise NotFound(f"nothing is under {key!r}", hint="write first")
+            raise NotFound(f"key {key!r} does not exist", hint="write first")
         return found

@@ -1,7 +1,4 @@
-"""The cluster under measurement: three replica processes, their commands, and ways to lose the leader.
-
-Owns: starting and ending the processes, finding their leader.  Must not know: what is measured.
-"""
+"""Start and control the three replica processes of the Raft benchmark."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ FAILOVER_PATIENCE_S = 15.0
 
 
 class LoadFailed(SkerryError):
-    """A load was not carried out to its end; most likely another member leads now."""
+    """A load did not run to completion, most likely because the leader changed."""
 
     code = "load-failed"
     retryable = True
@@ -41,7 +38,7 @@ class LoadFailed(SkerryError):
 
 @asynccontextmanager
 async def patiently(awaited: str) -> AsyncIterator[None]:
-    """At most `PATIENCE_S`; raises LoadFailed with what was awaited."""
+    """Limit a block to `TIMEOUT_S`, and raise LoadFailed naming `awaited` if it takes longer."""
     try:
         async with asyncio.timeout(PATIENCE_S):
             yield
@@ -50,7 +47,7 @@ async def patiently(awaited: str) -> AsyncIterator[None]:
 
 
 class Process:
-    """One replica process and its answers."""
+    """One replica process, controlled by JSON commands on its standard input."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
@@ -60,7 +57,7 @@ class Process:
 
     @classmethod
     async def start(cls, config: dict[str, Any]) -> Process:
-        """Start a replica with this configuration; what it logs goes beside its directory."""
+        """Start a replica. Its log file is written next to its data directory."""
         with open(f"{config['dir']}.log", "ab") as log:  # noqa: ASYNC230  opened once, written by the child
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -74,23 +71,23 @@ class Process:
         return cls(process)
 
     def ask(self, do: str, **arguments: Any) -> tuple[int, asyncio.Future[dict[str, Any]]]:
-        """Give a command; its number, and its answer to come."""
+        """Send a command and return its ID and a future for the response."""
         number = next(self._ids)
         self._waiting[number] = asyncio.get_running_loop().create_future()
         self._tell({"id": number, "do": do, **arguments})
         return number, self._waiting[number]
 
     async def answer(self, do: str, **arguments: Any) -> dict[str, Any]:
-        """Give a command and wait for its answer; raises ConnectionError when the process ends first."""
+        """Send a command and return the response. Raises ConnectionError if the process exits first."""
         return await self.ask(do, **arguments)[1]
 
     def cancel(self, number: int) -> None:
-        """Stop a command; no answer comes."""
+        """Cancel a command. It gets no response."""
         self._tell({"do": "cancel", "target": number})
         self._waiting.pop(number).cancel()
 
     async def end(self) -> None:
-        """End the process, in order if it still can."""
+        """Stop the process, gracefully if possible."""
         assert self.process.stdin is not None, "its input is a pipe"
         self.process.stdin.close()
         try:
@@ -118,26 +115,26 @@ class Process:
         for waiting in self._waiting.values():
             if not waiting.done():
                 waiting.set_exception(ConnectionError("the replica process ended"))
-                waiting.exception()  # who still waits gets it; nobody has to
+                waiting.exception()  # Mark the exception as retrieved: there may be no waiter.
         self._waiting.clear()
 
 
 class Strike(StrEnum):
-    """What happens to a leader."""
+    """A way to take down the leader."""
 
     KILL = "kill"
     CUT = "cut"
-    """It is cut off from the other members, and not from its clients."""
+    """Partition it from the other members, but not from its clients."""
     STOP = "stop"
     """SIGTERM."""
 
 
 class Cluster:
-    """Three replica processes; use as an async context manager.
+    """Three replica processes. Use as an async context manager.
 
     Args:
-        directory: for their data.
-        crossings: replicas reach each other through relays, so that one can be cut off.
+        directory: Parent of the data directories.
+        relayed: Connect the replicas through relays, so that one can be partitioned.
     """
 
     def __init__(self, directory: Path, *, crossings: bool = False) -> None:
@@ -163,11 +160,11 @@ class Cluster:
 
     @property
     def pids(self) -> list[int]:
-        """Of all replicas."""
+        """The process IDs of all replicas."""
         return [process.process.pid for process in self.processes.values()]
 
     async def leader(self) -> str:
-        """Wait until all replicas run, follow one leader, and have applied all that it has."""
+        """Wait until all replicas follow one leader and have applied its whole log. Return its name."""
         async with patiently("one leader whom all replicas follow"):
             while True:
                 answers = await asyncio.gather(*(one.answer("status") for one in self.processes.values()))
@@ -179,7 +176,7 @@ class Cluster:
                 await asyncio.sleep(0.05)
 
     async def failover_ms(self, strike: Strike) -> float:
-        """Strike the leader; time to the next write that another replica acknowledges.  All run again afterwards."""
+        """Take down the leader, return the time until another replica acknowledges a write, and restore the cluster."""
         leader = await self.leader()
         await asyncio.sleep(SETTLE_S)
         struck = self.processes.pop(leader)
@@ -214,7 +211,7 @@ class Cluster:
             process.process.send_signal(signal.SIGKILL if strike is Strike.KILL else signal.SIGTERM)
 
     async def _start(self, name: str) -> None:
-        """Start (again) one replica on its directory."""
+        """Start or restart one replica."""
         if name not in self._configs:
             self._configs[name] = {
                 "id": name,
@@ -233,7 +230,7 @@ class Cluster:
 
 
 def free_addresses(number: int) -> list[str]:
-    """Loopback addresses whose ports were free a moment ago."""
+    """Return loopback addresses whose ports were free a moment ago."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(number)]
     addresses = [f"127.0.0.1:{one.getsockname()[1]}" for one in sockets]
     for one in sockets:

@@ -1,9 +1,8 @@
-"""A client process of the benchmark: closed loops over one stream, or over one HTTP connection a caller.
+"""Generate closed-loop load over one stream, or over one HTTP connection per caller.
 
-Owns: what is sent, and latencies.  Must not know: who answers; the HTTP half loads etcd's JSON gateway, too.
-
-``python -m skerry.bench_load WHAT ADDRESS TOKEN OUTSTANDING SECONDS WARM_SECONDS`` prints one JSON object.  The HTTP
-client writes prepared requests and reads no more of an answer than it must, so that two cores measure the server.
+``python -m benchmarks.raft.client WHAT ADDRESS TOKEN OUTSTANDING SECONDS WARM_SECONDS`` prints one JSON object. The
+HTTP client also loads etcd's JSON gateway. It sends prepared requests and barely parses responses, so that the server
+is the bottleneck even on two cores.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 
 
 class Clock:
-    """When a load began to count, when it ends, and what it measured."""
+    """The measurement window of a load and the latencies recorded in it."""
 
     def __init__(self, seconds: float, warm_s: float) -> None:
         self.start = perf_counter() + warm_s
@@ -40,7 +39,7 @@ class Clock:
         self.taken: list[float] = []
 
     def figures(self) -> dict[str, float]:
-        """Calls a second, and their latency."""
+        """Return throughput and latency quantiles."""
         self.taken.sort()
         return {
             "per_s": len(self.taken) / self._seconds,
@@ -50,7 +49,7 @@ class Clock:
 
 
 class Caller(asyncio.Protocol):
-    """One HTTP connection that asks again as soon as it is answered; `over` is done at the end."""
+    """One HTTP connection that sends the next request as soon as a response arrives."""
 
     def __init__(self, clock: Clock, request: Callable[[], bytes]) -> None:
         self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -61,12 +60,12 @@ class Caller(asyncio.Protocol):
         self._transport: asyncio.WriteTransport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin."""
+        """Send the first request."""
         self._transport = cast(asyncio.WriteTransport, transport)
         self._ask()
 
     def data_received(self, data: bytes) -> None:
-        """Part of an answer, or all of it."""
+        """Buffer a response and record its latency once it is complete."""
         self._answer += data
         head, found, body = self._answer.partition(b"\r\n\r\n")
         if not found:
@@ -82,7 +81,7 @@ class Caller(asyncio.Protocol):
         self._ask()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Too early, unless it is over."""
+        """Fail the load unless it has finished."""
         self._finish(error or ConnectionError("the server closed the connection"))
 
     def _ask(self) -> None:
@@ -100,7 +99,7 @@ class Caller(asyncio.Protocol):
 
 
 def requests(what: str, address: str, token: str) -> Callable[[], bytes]:
-    """Makes requests that write 100 bytes under some key: ``http`` ours, ``gateway`` etcd's."""
+    """Return a factory of 100-byte write requests: ``http`` for Skerry, ``gateway`` for etcd."""
     choice, value = Random(0), VALUE.decode()  # noqa: S311  keys, no secrets
 
     def ours() -> bytes:
@@ -123,7 +122,7 @@ def requests(what: str, address: str, token: str) -> Callable[[], bytes]:
 
 
 async def load_http(what: str, address: str, token: str, outstanding: int, clock: Clock) -> None:
-    """A connection a caller, one request at a time on each."""
+    """Run one connection per caller, with one request in flight on each."""
     loop, request = asyncio.get_running_loop(), requests(what, address, token)
     host, _, port = address.rpartition(":")
     callers = [
@@ -133,7 +132,7 @@ async def load_http(what: str, address: str, token: str, outstanding: int, clock
 
 
 async def load_stream(what: str, address: str, token: str, outstanding: int, clock: Clock) -> None:
-    """All callers on one stream; ``put`` or ``get``."""
+    """Run all callers on one stream. `what` is ``put`` or ``get``."""
     choice = Random(0)  # noqa: S311  keys, no secrets
     method, body = ("PUT", json.dumps({"value": VALUE.decode()}).encode()) if what == "put" else ("GET", b"")
     accepted = (200,) if what == "put" else (200, 404)  # a key may not have been written yet
@@ -153,7 +152,7 @@ async def load_stream(what: str, address: str, token: str, outstanding: int, clo
 
 
 async def main(what: str, address: str, token: str, outstanding: str, seconds: str, warm_s: str) -> dict[str, Any]:
-    """Run one load; its figures."""
+    """Run one load and return its results."""
     gc.freeze()
     clock = Clock(float(seconds), float(warm_s))
     load = load_http if what in ("http", "gateway") else load_stream

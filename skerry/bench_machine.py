@@ -1,7 +1,4 @@
-"""The machine under measurement: what it is, what its disk and loopback alone cost, who else uses it.
-
-Owns: the environment record and the floors that results are compared with.  Must not know: consensus.
-"""
+"""Describe the machine, measure its raw disk and loopback latency, and detect other load on it."""
 
 from __future__ import annotations
 
@@ -36,12 +33,12 @@ PACKAGES = ("aiohttp", "uvloop", "msgspec", "google-crc32c", "numpy")
 
 
 def environment() -> dict[str, Any]:
-    """What consensus was measured on."""
+    """Describe the machine and the parameters of the Raft benchmark."""
     return {**machine(), "value_bytes": 100, "replicas": 3}
 
 
 def machine() -> dict[str, Any]:
-    """What was measured on."""
+    """Describe the hardware, kernel, Python and package versions."""
     return {
         "cpus": os.cpu_count(),
         "cpu": _cpu_model(),
@@ -52,7 +49,7 @@ def machine() -> dict[str, Any]:
 
 
 def disk_floor(directory: Path, seconds: float) -> dict[str, float]:
-    """What one small synced write costs here, without us: milliseconds, into a zero-filled file."""
+    """Measure the latency of a small synced write into a preallocated file, in milliseconds."""
     disk = RealDisk(directory)
     file = disk.open("floor", create=True)
     try:
@@ -73,7 +70,7 @@ def disk_floor(directory: Path, seconds: float) -> dict[str, float]:
 
 
 def loopback_floor() -> dict[str, float]:
-    """What one round trip to another process costs here: milliseconds, plain TCP, blocking sockets."""
+    """Measure a plain TCP round trip to another process, in milliseconds."""
     with subprocess.Popen([sys.executable, "-c", _ECHO], stdout=subprocess.PIPE, text=True) as echo:  # noqa: S603  our own
         assert echo.stdout is not None, "its output is a pipe"
         with socket.create_connection(("127.0.0.1", int(echo.stdout.readline())), timeout=10) as peer:
@@ -83,7 +80,7 @@ def loopback_floor() -> dict[str, float]:
 
 
 async def wait_until_quiet(share: float, patience_s: float) -> None:
-    """Wait until others use less than `share` of the machine, but no longer than `patience_s`."""
+    """Wait up to `timeout_s` until other processes use less than `share` of the machine."""
     for _ in range(int(patience_s / _SAMPLE_S)):
         foreign = Foreign(())
         await asyncio.sleep(_SAMPLE_S)
@@ -92,25 +89,25 @@ async def wait_until_quiet(share: float, patience_s: float) -> None:
 
 
 def cpu_s(pids: Sequence[int]) -> float:
-    """Processor time that these processes have used, in seconds."""
+    """Return the CPU time that these processes have used, in seconds."""
     return sum(_ticks(pid) for pid in pids) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_mib(pids: Sequence[int]) -> float:
-    """Resident memory of the largest of these processes."""
+    """Return the resident memory of the largest of these processes."""
     pages = [int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids]
     return max(pages) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
 class Foreign:
-    """Processor time that neither these processes nor this one used, as a share of the machine."""
+    """Measure CPU time used by processes other than `pids` and this one."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = (os.getpid(), *pids)
         self._began = self._read()
 
     def share(self) -> float:
-        """Since the start of this object: 0 = the machine was ours, 1 = all of it was used by others."""
+        """Return their share of the machine's CPU time since construction, from 0 to 1."""
         busy, total, own = (now - then for now, then in zip(self._read(), self._began, strict=True))
         return max(0.0, busy - own) / max(1, total)
 

@@ -1,11 +1,8 @@
-"""Nodes of a benchmark, all in one process: real sessions, renewals and reports, and no workloads.
+"""Run many fake nodes in one process, with real sessions, lease renewals and reports but no workloads.
 
-Owns: what such a node answers.  Must not know: how a session works (`agents.session`), which replica comes next
-(`agents.dialer`), or what is measured.
-
-``python -m skerry.bench_nodes CONFIG``, a JSON object ``{"replicas": […], "token": …, "nodes": …}``, prints ``ready``
-once every node's lease was granted, and ends with its standard input.  What is assigned runs at once, and is told of
-with the next report; a node gathers its reports for `TELL_S`.
+``python -m benchmarks.submit.nodes CONFIG`` takes a JSON object with ``replicas``, ``token`` and ``nodes``. It prints
+``ready`` once every node has a lease, and exits when standard input closes. Assigned allocations are reported as
+running, in batches every `REPORT_INTERVAL_S`.
 """
 
 from __future__ import annotations
@@ -44,7 +41,7 @@ HEARTBEAT_S = 1.0
 
 
 class Node:
-    """One node; is the `agents.session.Host` of its sessions."""
+    """One fake node. Implements the agent side of a session."""
 
     def __init__(self, name: str, config: dict[str, Any], network: AiohttpNetwork) -> None:
         self.news = asyncio.Event()
@@ -62,38 +59,38 @@ class Node:
         """Keep a session until cancelled."""
         await self._dialer.run(heartbeat_s=HEARTBEAT_S, confirm_timeout_s=0.0)
 
-    # What sessions ask of their host.
+    # Callbacks from the session.
 
     def now_ns(self) -> int:
-        """The clock of renewals."""
+        """Return the time used for lease renewals."""
         return self._clock.now_ns()
 
     def hello(self) -> AgentHello:
-        """Who this node is."""
+        """Identify this node."""
         return AgentHello(
             PROTOCOL_VERSION, self._name, "bench", "boot", self._cluster_id, CAPACITY, "none", "", "127.0.0.1",
             takes_changes=True,
         )  # fmt: skip
 
     def accepted(self, answer: SessionAccepted) -> None:
-        """Belong to the cluster."""
+        """Record the cluster ID and start reporting."""
         self._cluster_id = answer.cluster_id
         self._reporter.session_began()
         self.news.set()
 
     def next_heartbeat(self) -> Heartbeat:
-        """The next renewal."""
+        """Build the next heartbeat."""
         self._beats += 1
         return Heartbeat(self._beats, {}, (0, 0))
 
     def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
-        """The lease is prolonged."""
+        """Record that the lease was renewed."""
         self._dialer.confirmed()
         if message.lease_ms:
             self.leased.set()
 
     def desired(self, wanted: Desired) -> None:
-        """Run what is new."""
+        """Report new assignments as running."""
         self._known_index = max(self._known_index, wanted.index)
         for item in wanted.assignments:
             key = (item.allocation, item.epoch)
@@ -103,7 +100,7 @@ class Node:
                 self.news.set()
 
     def next_status(self, now_s: float) -> Status | None:
-        """Everything that began since the last report, once that is a while ago."""
+        """Return the next batch of reports, if one is due."""
         if now_s < self._tell_s:
             return None
         status = self._reporter.next(now_s, known_index=self._known_index, unknown=())
@@ -112,40 +109,40 @@ class Node:
         return status
 
     def status_due_in(self, now_s: float) -> float | None:
-        """When to ask again."""
+        """Return the seconds until the next report is due."""
         if self._reporter.outstanding and now_s < self._tell_s:
             return self._tell_s - now_s
         return self._reporter.due_in(now_s)
 
     def status_committed(self, number: int, index: int) -> None:
-        """Reports are in the log."""
+        """Record that a batch of reports was committed."""
         self._reporter.committed(number)
         self.news.set()
 
     async def logs(self, request: LogsRequest) -> LogsReply:
-        """Nothing runs here that could say anything."""
+        """Return empty logs."""
         return LogsReply(request.id, (), request.cursor, True, "")
 
 
 class _Silent:
-    """A trace that is off."""
+    """A tracer that records nothing."""
 
     heartbeat_sample = 0
 
     def emit(self, kind: str, /, **fields: Any) -> str:
-        """Nothing."""
+        """Discard the event."""
         return ""
 
     def stamp_send(self) -> tuple[str, int, int]:
-        """No message id."""
+        """Return an empty message stamp."""
         return "", 0, 0
 
     def observe(self, lc: int, hlc: int) -> None:
-        """Nothing."""
+        """Ignore the sender's clocks."""
 
 
 async def run(config: dict[str, Any]) -> None:
-    """Be all nodes until standard input ends."""
+    """Run all nodes until standard input closes."""
     network = AiohttpNetwork()
     nodes = [Node(f"node-{number}", config, network) for number in range(config["nodes"])]
     reader = asyncio.StreamReader()
@@ -162,7 +159,7 @@ async def run(config: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    """Entry of the process."""
+    """Run the process."""
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
     uvloop.run(run(json.loads(sys.argv[1])))
 

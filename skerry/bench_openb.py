@@ -63,7 +63,7 @@ PUBLISHED_FRAGMENTED: Final = {"default": (13.49, 9.30, 8.21, 8.13, 7.05, 4.73)}
 
 
 def run_bench(lists: Lists, policy: str, seeds: int) -> dict[str, Any]:
-    """Replay from `seeds` seeds; each figure as its mean and standard deviation over them."""
+    """Replay the trace once per seed, and return the mean and standard deviation of each figure."""
     runs = [replay(lists, policy, seed) for seed in range(seeds)]
     figures = {name: [run[name] for run in runs] for name in runs[0]}
     return {
@@ -77,7 +77,7 @@ def run_bench(lists: Lists, policy: str, seeds: int) -> dict[str, Any]:
 
 
 def published(tasks: Path) -> dict[str, Any] | None:
-    """What was published for a list, which its file's name tells."""
+    """Return the published results for a task list, identified by its file name."""
     name = re.fullmatch(r"openb_pod_list_(\w+)\.csv", tasks.name)
     if name is None or name[1] not in PUBLISHED:
         return None

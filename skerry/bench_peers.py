@@ -1,7 +1,4 @@
-"""Getting the peers of `skerry bench raft` ready: installed, built, or named as missing.
-
-Owns: what is installed where, and what people are told about it.  Must not know: what is measured.
-"""
+"""Build or install the systems that the Raft benchmark compares with."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from skerry.peers import etcd, pysyncobj
 
 
 async def prepare(directory: Path, tell: Callable[[str], None]) -> Peers:
-    """Make what can be made ready in `directory`; `tell` hears what happens and what is missing."""
+    """Prepare etcd and PySyncObj in `directory`, and report progress and missing packages to `progress`."""
     notes: dict[str, str] = {}
     found: dict[str, Path | None] = {}
     for name, make in (("etcd", _etcd), ("pysyncobj", _pysyncobj)):

@@ -1,11 +1,7 @@
-"""How fast the placer places, on one replicated state in one process.
+"""Measure placement throughput with the production worker, planner and state machine in one process.
 
-Owns: the loads, the stopwatch around the placer's own call to its engine, and the table of results.
-Must not know: how a node is chosen, or the command line.
-
-The placer is the one of a replica (`scheduler.placer`), and so are its engine and the state.  Only consensus is left
-out: a plan is applied at once.  What counts is the time within `Engine.draft`, for which a replica's event loop
-stands still; applying plans, submitting jobs and encoding commands are outside of the clock.
+Only consensus is left out: a plan is applied immediately. The timed part is the planning call, which blocks a replica's
+event loop. Applying plans, submitting jobs and encoding commands are not timed.
 """
 
 from __future__ import annotations
@@ -26,30 +22,30 @@ from cluster.host import tame_collector
 from scheduler import commands
 from scheduler.commands import Placement, Plan
 from scheduler.engine import place
-from scheduler.engine.flights import request_for
 from scheduler.model import Exit, ExitReason, ResolvedJob
 from scheduler.placer import Drafted, Key, Placer
 from scheduler.placing import StateEngine
 from scheduler.proposals import Applied
 from scheduler.replica import SWITCH_INTERVAL_S
 from scheduler.state import State
+from scheduler.state.views import request_for
 from skerry import bench_machine
 from skerry.bench_place_world import NOW_MS, Load, cluster, crowded, gangs, mixed, on_gpus, one_class, ruled
 
 WAVES: Final = 100
 SCANS: Final = 100
-"""Decisions made without any table, for the ratio."""
+"""Number of uncached placement decisions made for comparison."""
 PATIENCE_S: Final = 600.0
 PROFILES: Final = {"binpack": 0, "balanced": 0, "fragmentation": 8}
-"""Those that are held against the default, and the GPUs of each node for it."""
+"""Profiles that are compared with the default, and the GPUs per node for each."""
 
 
 class Stopwatch:
-    """The placer's engine, timed.
+    """Wrap the worker's engine and time its planning calls.
 
     Attributes:
         calls: (seconds, placements) of each call that placed something.
-        evictions: the same of calls that made room, which count such placements alone.
+        evictions: (seconds, preempting placements) of each call that preempted.
     """
 
     def __init__(self, engine: StateEngine) -> None:
@@ -58,7 +54,7 @@ class Stopwatch:
         self.evictions: list[tuple[float, int]] = []
 
     def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Drafted:
-        """See `scheduler.placer.Engine`."""
+        """Plan with the wrapped engine and record the CPU time."""
         began = time.thread_time()
         drafted = self._engine.draft(limit=limit, in_flight=in_flight, skip=skip)
         took_s = time.thread_time() - began
@@ -69,16 +65,16 @@ class Stopwatch:
         return drafted
 
     def next_due_s(self) -> float | None:
-        """See `scheduler.placer.Engine`."""
+        """Delegate to the wrapped engine."""
         return self._engine.next_due_s()
 
     def is_placed(self, key: Key) -> bool:
-        """See `scheduler.placer.Engine`."""
+        """Delegate to the wrapped engine."""
         return self._engine.is_placed(key)
 
 
 class Bench:
-    """One state with a placer of its own."""
+    """One state machine with its own planning engine."""
 
     def __init__(self, nodes: int, profile: str, gpus: int) -> None:
         self.state = State()
@@ -99,7 +95,7 @@ class Bench:
             self.apply(command)
 
     def apply(self, command: commands.Command) -> Any:
-        """One committed command."""
+        """Apply a command as if it had been committed."""
         return self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))
 
     async def fill(self, waves: Iterable[Sequence[ResolvedJob]]) -> None:
@@ -123,7 +119,7 @@ class Bench:
             await asyncio.gather(loop, return_exceptions=True)
 
     async def _commit(self, plan: Plan, timeout_s: float) -> Applied:
-        await asyncio.sleep(0)  # the next plan is drafted while this one is in flight
+        await asyncio.sleep(0)  # Let the worker compute the next plan while this one is in flight.
         result = self.apply(plan)
         for placement in plan.placements:
             for allocation, epoch in placement.victims or ():
@@ -133,21 +129,21 @@ class Bench:
         return Applied(self.state.index, 1, result)
 
     def _exit(self, node: str, allocation: str, epoch: int) -> None:
-        """The node says that a victim is over."""
+        """Report that a preempted allocation has exited."""
         end = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
         status = commands.AllocationStatus(allocation, epoch, 1, "exited", 0, "", end)
         self.apply(commands.ReportStatus(node, "i1", (status,), NOW_MS))
 
 
 def run_bench(*, nodes: int, allocations: int, classes: int, runs: int, say: Callable[[str], None]) -> dict[str, Any]:
-    """Fill a cluster `runs` times; the keys are those of DESIGN.md §13.
+    """Fill a cluster `runs` times and return the environment, results and ratios.
 
     Args:
-        nodes: how many.
-        allocations: placed in the main load; the others are smaller.
-        classes: distinct requests, drawn by Zipf's law.
-        runs: rounds; the median counts.
-        say: is told how far it is.
+        nodes: Cluster size.
+        allocations: Size of the main load. The other loads are smaller.
+        classes: Number of distinct resource requests, drawn from a Zipf distribution.
+        runs: Repetitions. The median is reported.
+        say: Receives progress messages.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     found = []
@@ -203,7 +199,7 @@ def _filled(nodes: int, load: Load, profile: str = "spread", gpus: int = 0) -> B
 
 
 def _scans_per_s(state: State) -> float:
-    """Decisions a second when every node is filtered and scored anew for each, by the same functions."""
+    """Measure decisions per second without caching, when every node is filtered and scored each time."""
     jobs = list(state.books.jobs)[:SCANS]
     world = state.world()
     began = time.thread_time()
@@ -217,7 +213,7 @@ def _rate(calls: Sequence[tuple[float, int]]) -> float:
 
 
 def _flatness(calls: Sequence[tuple[float, int]]) -> float:
-    """The rate of the last tenth of all placements over that of the first."""
+    """Return the rate of the last tenth of the placements divided by that of the first."""
     ends = np.cumsum([count for _, count in calls])
     first = int(np.searchsorted(ends, ends[-1] / 10)) + 1
     last = int(np.searchsorted(ends, ends[-1] * 9 / 10))
@@ -233,29 +229,29 @@ def _spread(values: Sequence[float]) -> dict[str, float]:
 
 
 def _reset_peak() -> None:
-    """Begin to count this process's largest memory anew (proc(5), clear_refs)."""
+    """Reset this process's peak memory counter (proc(5), clear_refs)."""
     gc.collect()
     Path("/proc/self/clear_refs").write_text("5", encoding="ascii")
 
 
 def _peak_mb() -> float:
-    """The most memory that this process had resident, in megabytes."""
+    """Return this process's peak resident memory in megabytes."""
     lines = Path("/proc/self/status").read_text(encoding="ascii").splitlines()
     return next(int(line.split()[1]) / 1000 for line in lines if line.startswith("VmHWM"))
 
 
 _ROWS: Final = {
     "placements_per_s": "placements a second",
-    "p50_ms": "one call of the placer, p50, ms",
-    "p99_ms": "one call of the placer, p99, ms",
+    "p50_ms": "one planning call, p50, ms",
+    "p99_ms": "one planning call, p99, ms",
     "memory_mb": "memory of the whole process, MB",
     "flatness": "rate of the last tenth over the first",
     "one_class_per_s": "placements a second, one large job",
     "spread_per_s": "placements a second, spread over zones",
-    "affinity_per_s": "placements a second, near others",
-    "anti_affinity_per_s": "placements a second, apart from their like",
+    "affinity_per_s": "placements a second, pod affinity",
+    "anti_affinity_per_s": "placements a second, pod anti-affinity",
     "gang_of_3_ms": "a gang of three, ms",
-    "preemptions_per_s": "allocations a second for which others have to go",
+    "preemptions_per_s": "preempting placements a second",
     "uncached_scan": "times as fast as scanning all nodes for each placement",
     "binpack": "times as fast by the profile binpack as by the default",
     "balanced": "… by balanced",
@@ -264,7 +260,7 @@ _ROWS: Final = {
 
 
 def markdown_table(result: dict[str, Any]) -> str:
-    """The result for `docs/benchmarks.md`."""
+    """Format the result for `docs/benchmarks.md`."""
     rows = []
     for name, found in {**result["results"], **result["ratios"]}.items():
         median, low, high = (_shown(found[key]) for key in ("median", "min", "max"))

@@ -1,8 +1,4 @@
-"""The cluster and the loads that placement is measured with.
-
-Owns: which nodes there are and which jobs arrive in which wave, drawn from a fixed seed.
-Must not know: how anything is placed or timed.
-"""
+"""Generate the cluster and the job loads of the placement benchmark from a fixed seed."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from scheduler.jobfile import load_job
 from scheduler.model import Capacity, Gpus, ResolvedJob, Taint, TaintEffect
 
 Load = Iterable[Sequence[ResolvedJob]]
-"""Waves of submissions; the next one comes when all of the one before is placed."""
+"""Waves of jobs. A wave is submitted once the previous one is fully placed."""
 
 NOW_MS: Final = 1_000_000
 SEED: Final = 7
@@ -26,11 +22,11 @@ ZONES, RACKS = 50, 400
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _GIB: Final = 1 << 30
 LICENCES: Final = "example.com/licence"
-"""A named resource of which every node has some, and every job takes one."""
+"""An extended resource that every node offers and every job requests."""
 
 
 def cluster(nodes: int, gpus: int = 0) -> Iterator[commands.Command]:
-    """Registrations of nodes of three sizes, with so many GPUs; nine of ten have fast disks, one of 50 is tainted."""
+    """Register nodes of three sizes with `gpus` GPUs each. 90 % have SSDs and 2 % are tainted."""
     dice = np.random.default_rng(SEED)
     for number, size in enumerate(dice.choice([64, 96, 128], nodes).tolist()):
         labels = {"zone": f"z{number % ZONES}", "rack": f"r{number % RACKS}"}
@@ -95,7 +91,7 @@ def crowded(nodes: int, allocations: int) -> Load:
 
 
 def _distinct(number: int, dice: np.random.Generator) -> ResolvedJob:
-    """A job whose request no other class has: CPU and memory by chance, with a few millicores to tell them apart."""
+    """Build a job with a unique resource request: random CPU and memory, plus a small offset."""
     cpu = int(dice.choice([250, 500, 1000, 1500])) + number % 100
     memory = int(dice.choice([512, 1024, 2048, 4096])) + number // 100
     fields: dict[str, Any] = {"nodeSelector": {"disk": "ssd"}} if number % 4 == 0 else {}

@@ -1,9 +1,7 @@
-"""``skerry bench raft``: durable writes and linearizable reads through three replicas, and the loss of their leader.
+"""Measure durable writes, linearizable reads and leader failover on three replicas, next to etcd and PySyncObj.
 
-Owns: the order of measurements, medians and ratios.  Must not know: the command line, or how a system is run.
-
-A round measures the disk and the loopback alone, then every system in turn, each on a new cluster and alone on the
-machine; a ratio compares figures of the same rounds.
+Each round measures the raw disk and loopback, then each system in turn on a new cluster. Ratios compare figures from
+the same rounds.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ QUIET_SHARE, QUIET_PATIENCE_S = 0.25, 10.0
 HTTP_OUTSTANDING = 64
 LOSSES_MAX = 10
 CPU = "cpu_s_per_1000"
-"""Processor time of all servers for 1,000 calls, in seconds: what least depends on who else uses the machine."""
+"""CPU seconds of all servers per 1,000 calls. This figure depends least on other load on the machine."""
 TUNED_MS = (ELECTION_TIMEOUT_MS // 5, ELECTION_TIMEOUT_MS)
 """etcd's heartbeat interval, the longest that it allows, and election timeout."""
 
@@ -42,25 +40,25 @@ Figures = dict[str, float]
 
 
 class Peers(Struct, frozen=True):
-    """What can be measured beside us: etcd's Go client, and where PySyncObj is installed; None = not there."""
+    """Paths of etcd's load generator and of PySyncObj, or None where one is unavailable."""
 
     etcd: Path | None = None
     pysyncobj: Path | None = None
     notes: dict[str, str] = {}
-    """What each is, or why it is missing."""
+    """A description of each system, or the reason why it is missing."""
 
 
 async def run_bench(
     *, runs: int, seconds: float, outstanding: Sequence[int], strikes: int, peers: Peers | None = None
 ) -> dict[str, Any]:
-    """Measure; returns {environment, runs, peers, results, ratios} (DESIGN.md §13).
+    """Run the benchmark and return {environment, runs, peers, results, ratios}.
 
     Args:
-        runs: rounds; results are medians of these.
-        seconds: length of one load.
-        outstanding: proposals in flight, one load each.
-        strikes: leaders to kill, as many to cut off, and as many to stop.
-        peers: other systems to measure in the same rounds.
+        runs: Number of rounds. The median is reported.
+        seconds: Duration of one load.
+        outstanding: Numbers of proposals in flight, one load each.
+        strikes: How many times the leader is killed, partitioned and stopped.
+        peers: Other systems to measure in the same rounds.
     """
     depths, peers = sorted(outstanding), peers or Peers()
     measured: list[Figures] = []
@@ -112,7 +110,7 @@ async def _floors(directory: Path) -> Figures:
 
 
 async def _ours(directory: Path, seconds: float, depths: list[int], _: Peers) -> Figures:
-    """Inside the leader, by stream and by HTTP, at each depth on one cluster."""
+    """Measure Skerry at each depth: inside the leader, over a stream and over HTTP."""
     figures: Figures = {}
     async with Cluster(directory / "skerry") as cluster:
         foreign = Foreign(cluster.pids)
@@ -135,7 +133,7 @@ async def _led(cluster: Cluster, load: Callable[[str], Awaitable[Figures]]) -> F
 
 
 async def _whole(load: Callable[[], Awaitable[Figures]]) -> Figures:
-    """Run a load; again if the leader loses its office meanwhile, as it may on a machine that others use."""
+    """Run a load, and repeat it if the leader changes meanwhile, which can happen on a busy machine."""
     for _ in range(LOSSES_MAX):
         try:
             return await load()
@@ -161,14 +159,14 @@ async def _client(cluster: Cluster, what: str, depth: int, seconds: float, leade
 
 
 async def _costed(pids: Sequence[int], seconds: float, load: Awaitable[dict[str, Any]]) -> dict[str, Any]:
-    """A load, and what 1,000 of its calls cost all servers; the warm-up is taken to be as fast."""
+    """Run a load and add its CPU cost per 1,000 calls, assuming that the warm-up ran at the same rate."""
     begun_s = cpu_s(pids)
     figures = await load
     return figures | {CPU: (cpu_s(pids) - begun_s) / (figures["per_s"] * (seconds + WARM_S)) * 1000}
 
 
 async def _etcd(directory: Path, seconds: float, depths: list[int], peers: Peers) -> Figures:
-    """The same at etcd's leader, by its Go client and its JSON gateway."""
+    """Measure etcd's leader through its Go client and its JSON gateway."""
     if peers.etcd is None:
         return {}
     figures: Figures = {}
@@ -184,7 +182,7 @@ async def _etcd(directory: Path, seconds: float, depths: list[int], peers: Peers
 
 
 async def _pysyncobj(directory: Path, seconds: float, depths: list[int], peers: Peers) -> Figures:
-    """Inside PySyncObj's leader, with the most outstanding."""
+    """Measure writes inside PySyncObj's leader at the largest depth."""
     installed, depth = peers.pysyncobj, depths[-1]
     if installed is None:
         return {}
@@ -197,7 +195,7 @@ async def _pysyncobj(directory: Path, seconds: float, depths: list[int], peers: 
 
 
 async def client_load(what: str, address: str, token: str, outstanding: int, seconds: float) -> dict[str, float]:
-    """A load from a process of its own (`skerry.bench_load`)."""
+    """Run a load from a separate client process."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "skerry.bench_load", what, address, token, str(outstanding), str(seconds), str(WARM_S),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
@@ -217,7 +215,7 @@ def _named(way: str, depth: int, load: dict[str, float]) -> Figures:
 
 
 async def _failovers(place: Path, strikes: int, peers: Peers) -> dict[str, list[float]]:
-    """Milliseconds from each strike to the next write acknowledged elsewhere; systems are struck in turn."""
+    """Return the milliseconds from each leader fault to the next acknowledged write, per system and fault."""
     taken: dict[str, list[float]] = {}
     for strike, figure in ((Strike.KILL, "failover"), (Strike.CUT, "cut_failover"), (Strike.STOP, "stop_gap")):
         relayed = strike is Strike.CUT
@@ -235,7 +233,7 @@ async def _failovers(place: Path, strikes: int, peers: Peers) -> dict[str, list[
 
 
 def _pairs(series: dict[str, list[float]], depths: list[int]) -> list[tuple[str, str, str]]:
-    """Ratios: name, what is above the line, what is below; those whose figures are there."""
+    """Return (name, numerator, denominator) of each ratio whose figures were measured."""
     few, many = depths[0], depths[-1]
     pairs = [
         (f"commit_{few}_over_disk_and_loopback", f"p50_ms_{few}", "floor_ms"),
@@ -264,7 +262,7 @@ def _pairs(series: dict[str, list[float]], depths: list[int]) -> list[tuple[str,
 
 
 def spread(values: Sequence[float]) -> dict[str, float]:
-    """Median, least and most."""
+    """Return the median, minimum and maximum."""
     digits = 4
     return {
         "median": round(statistics.median(values), digits),
@@ -274,13 +272,13 @@ def spread(values: Sequence[float]) -> dict[str, float]:
 
 
 def ratio(above: Sequence[float], below: Sequence[float]) -> dict[str, float]:
-    """The ratio of the medians; least and most are of single rounds."""
+    """Return the ratio of the medians, and the minimum and maximum over single rounds."""
     each = [one / other for one, other in zip(above, below, strict=True)]
     return {**spread(each), "median": round(statistics.median(above) / statistics.median(below), 4)}
 
 
 def _bucket_ms(counts: list[int], share: float, max_ms: float) -> float:
-    """Upper bound of the bucket that holds the quantile; never above the longest."""
+    """Return the upper bound of the histogram bucket that holds the quantile, capped at `max_ms`."""
     wanted, seen = share * sum(counts), 0
     for bucket, counted in enumerate(counts):
         seen += counted

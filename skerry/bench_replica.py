@@ -1,8 +1,6 @@
-"""One replica process under measurement: consensus, disk and links as in production, values under keys on top.
+"""Run one benchmark replica: production Raft, storage and transport under a key-value state machine.
 
-Owns: the commands that the benchmark gives over standard input, one JSON object a line with an ``id``; the
-closed-loop load inside the process.  Must not know: how results are put together, or what clients ask
-(`skerry.bench_api`).
+The benchmark controls it with JSON commands on standard input, one per line, each with an ``id``.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ COMMIT_TIMEOUT_S = 10.0
 
 
 class BenchReplica:
-    """The parts of one replica, and the commands."""
+    """One replica and the handlers of the benchmark's commands."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._listen: dict[str, str] = config["listen"]
@@ -91,7 +89,7 @@ class BenchReplica:
         }
 
     async def run(self) -> None:
-        """Serve until standard input ends, or SIGTERM: then a leader hands over first, as `skerry replica` does."""
+        """Serve until standard input closes or SIGTERM arrives. On SIGTERM a leader first transfers leadership."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._ending.set)
         listen, streams = self._network.listen, self._api.streams
         listeners = [
@@ -184,7 +182,7 @@ class BenchReplica:
         }
 
     async def _probe(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Try to write until one write is acknowledged; when that was."""
+        """Retry a write until it is acknowledged, and return the time of the acknowledgement."""
         while True:
             try:
                 await self.driver.propose(write(b"probe", b"x" * VALUE_BYTES), timeout_s=PROBE_TIMEOUT_S)
@@ -195,10 +193,10 @@ class BenchReplica:
 
 
 class _Silent:
-    """An observer that records nothing; the trace has a benchmark of its own."""
+    """An observer that records nothing."""
 
     def emit(self, kind: str, /, **fields: Any) -> None:
-        """Nothing."""
+        """Discard the event."""
 
 
 def main() -> None:

@@ -1,8 +1,4 @@
-"""The test stand of `skerry bench submit`: three replicas with their logs on disk and nodes, each a process.
-
-Owns: starting and ending them, what they use and how long their event loops were held.
-Must not know: what is submitted, or which figures come of it.
-"""
+"""Start and observe the processes of the submission benchmark: three replicas and the fake nodes."""
 
 from __future__ import annotations
 
@@ -32,13 +28,13 @@ _T = TypeVar("_T")
 
 
 class Stand:
-    """Use as an async context manager: it begins once every node has a lease and all owners are at work.
+    """The benchmark's cluster, as an async context manager. It is ready once every node has a lease and a shard owner.
 
     Args:
-        directory: for data and what the processes say.
-        owners: how many replicas place.
-        nodes: how many nodes hold a session.
-        steps: whether the replicas time each step of their event loops, which slows them a little.
+        directory: For data and log files.
+        owners: Number of replicas that place jobs.
+        nodes: Number of nodes with a session.
+        steps: Time each event loop callback, which slows the replicas slightly.
     """
 
     def __init__(self, directory: Path, *, owners: int, nodes: int, steps: bool = False) -> None:
@@ -82,16 +78,16 @@ class Stand:
         await self._end()
 
     async def leader(self) -> str:
-        """Who leads."""
+        """Return the leader's name."""
         return str((await self.until(self._status))["leader"])
 
     async def get(self, name: str, path: str) -> Any:
-        """What a replica answers."""
+        """Return a replica's JSON response to a GET request."""
         async with self.http.get(self.apis[name] + path) as answer:
             return await answer.json()
 
     async def until(self, probe: Callable[[], Awaitable[_T | None]]) -> _T:
-        """Ask again until there is an answer; raises TimeoutError."""
+        """Poll `probe` until it returns a value. Raises TimeoutError."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 if (found := await probe()) is not None:
@@ -105,21 +101,21 @@ class Stand:
 
     @property
     def pids(self) -> list[int]:
-        """Of all processes."""
+        """The IDs of all processes."""
         return [process.pid for process in self._processes.values()]
 
     def cpu_s(self) -> dict[str, float]:
-        """Processor seconds that each process has used."""
+        """Return the CPU seconds that each process has used."""
         return {name: cpu_s([process.pid]) for name, process in self._processes.items()}
 
     def readings(self, name: str, since_s: float, until_s: float) -> list[Reading]:
-        """How long the event loop of a replica was held between two monotonic times."""
+        """Return a replica's event loop measurements between two monotonic times."""
         *lines, _unfinished = self._readings(name).read_bytes().split(b"\n")
         readings = (msgspec.json.decode(line, type=Reading) for line in lines)
         return [reading for reading in readings if since_s <= reading.at_s <= until_s]
 
     async def outcomes(self) -> Counter[str]:
-        """The placements that all replicas have proposed, by outcome, as their metrics say."""
+        """Count the proposed placements by outcome, from the metrics of all replicas."""
         found = Counter[str]()
         for url in self.apis.values():
             async with self.http.get(url + "/metrics") as answer:
@@ -128,7 +124,7 @@ class Stand:
         return found
 
     def _said(self, name: str) -> str:
-        """Why a process ended, as far as it said."""
+        """Describe an early exit with the end of the process's log."""
         return f"{name} ended early:\n{(self._directory / f'{name}.log').read_text(encoding='utf-8')[-2000:]}"
 
     def _readings(self, name: str) -> Path:
@@ -137,9 +133,9 @@ class Stand:
     def _settings(self, name: str) -> dict[str, str]:
         return {
             "SKERRY_CLUSTER_NAME": "bench",
-            "SKERRY_CLUSTER_OWNERS_MAX": str(self._owners),
+            "SKERRY_CLUSTER_SHARD_OWNERS_MAX": str(self._owners),
             "SKERRY_REPLICA_ID": name,
-            "SKERRY_REPLICA_DIR": str(self._directory / name),
+            "SKERRY_REPLICA_DATA_DIR": str(self._directory / name),
             "SKERRY_REPLICA_LISTEN_LINKS": self._links[name],
             "SKERRY_REPLICA_LISTEN_API": self.apis[name].removeprefix("http://"),
             "SKERRY_REPLICA_PEERS": ",".join(f"{peer}={at}" for peer, at in self._links.items()),
@@ -170,7 +166,7 @@ class Stand:
         return None
 
     async def _is_whole(self) -> bool | None:
-        """Whether all replicas take part; None: not yet."""
+        """Return True once all replicas have joined, else None."""
         for name, process in self._processes.items():
             if process.returncode is not None:
                 raise RuntimeError(self._said(name))
@@ -178,7 +174,7 @@ class Stand:
         return None if status is None or status["survives"] < 1 else True
 
     async def _is_shared(self) -> bool | None:
-        """Whether as many replicas own nodes as shall; None: not yet."""
+        """Return True once the expected number of replicas own nodes, else None."""
         status = await self._status()
         owners = {node["owner"] for node in status["nodes"]} if status is not None else set()
         return True if len(owners) == min(self._owners, self._nodes) else None

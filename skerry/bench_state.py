@@ -1,9 +1,6 @@
-"""How long freezing, writing and reading back the replicated state takes, and how long it holds the event loop.
+"""Measure snapshotting and restoring a large replicated state, and how long each blocks the event loop.
 
-Owns: building a large state through its own commands, and the measurements.  Must not know: the command line.
-
-Everything happens in one process without consensus: what is measured is the state itself.  `hold` is the time
-for which an event loop would stand still.
+The benchmark runs in one process, without consensus.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ PLAN = 256
 
 
 def run_bench(*, allocations: int, nodes: int, jobs: int, runs: int) -> dict[str, Any]:
-    """Medians of `runs` over one state of that size."""
+    """Build one state of the given size and return the medians of `runs` measurements."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     state = build(allocations, nodes, jobs)
     tame_collector()  # as a replica does
@@ -37,7 +34,7 @@ def run_bench(*, allocations: int, nodes: int, jobs: int, runs: int) -> dict[str
 
 
 def build(allocations: int, nodes: int, jobs: int) -> State:
-    """A state in which all of `allocations` run, each with its cgroup, dealt out to `nodes` in turn."""
+    """Build a state with `allocations` running allocations, distributed round robin over the nodes."""
     state = State()
     for number in range(nodes):
         capacity = Capacity(1 << 30, 1 << 50, 1 << 30)
@@ -65,7 +62,7 @@ def _run(state: State, names: list[str], node: str) -> None:
 
 
 def measure(state: State) -> dict[str, float]:
-    """One round of figures, in milliseconds unless named otherwise."""
+    """Run one measurement. Figures are in milliseconds unless their name says otherwise."""
     _touch_everything(state)
     started = time.perf_counter()
     frozen = state.freeze()
@@ -95,7 +92,7 @@ def measure(state: State) -> dict[str, float]:
 
 
 def _apply_beside(state: State, writer: threading.Thread) -> list[float]:
-    """Cordon and uncordon while the writer works; how long each took, waiting for the interpreter included."""
+    """Cordon and uncordon nodes while the snapshot is written. Return each command's latency, including GIL waits."""
     holds = [0.0]
     count = len(state.books.nodes)
     while writer.is_alive():
@@ -109,7 +106,7 @@ def _apply_beside(state: State, writer: threading.Thread) -> list[float]:
 
 
 def _touch_everything(state: State) -> None:
-    """Leave no page that an earlier freeze has at hand: each column page is written once."""
+    """Write to every page, so that none is cached from an earlier snapshot."""
     for table in (state.books.attempts.table, state.books.nodes.table):
         for column in table.columns.values():
             for row in range(0, table.rows, 4096):

@@ -1,10 +1,8 @@
-"""From a submission over HTTP to committed placements: three replicas with their logs on disk, and nodes with sessions.
+"""Measure the path from HTTP submission to committed placement on three replicas with durable logs.
 
-Owns: the loads, their figures and the table.  Must not know: how the processes are run (`skerry.bench_stand`).
-
-Jobs have 1 to 50 allocations.  A closed load keeps so many jobs waiting to be placed; an open one submits at a rate,
-whatever becomes of it, and counts from the moment a job was due.  A placement counts when the leader has applied its
-entry, as its event stream says.  In one load the leader is killed: what was acknowledged has to be placed.
+Jobs have 1 to 50 allocations. The closed loop keeps a fixed number of jobs pending. The open loop submits at a fixed
+rate and measures latency from the scheduled submission time. A placement counts when it appears in the leader's event
+stream. One load kills the leader, and every acknowledged job must still be placed.
 """
 
 from __future__ import annotations
@@ -33,23 +31,23 @@ SIZE_MAX: Final = 50
 SIZE_MEAN: Final = (1 + SIZE_MAX) / 2
 WARM_S: Final = 2.0
 LATE_S: Final = 15.0
-"""Who is placed later than that counts as not placed."""
+"""An allocation that is placed later than this counts as not placed."""
 RETRY_S: Final = 0.05
 CLOG_CALLERS: Final = 64
 CLOG_CPUS: Final = 1_000_000
-"""Of which a node here has room for one."""
+"""CPUs requested by each blocking job. Only one such job fits on a node."""
 CLOG_KINDS: Final = 50
-"""Different requests among them."""
+"""Number of distinct requests among the blocking jobs."""
 
 
 class Submitted:
-    """A job on its way; all times are monotonic seconds.
+    """The progress of one submitted job. Times are monotonic seconds.
 
     Attributes:
-        due_s: when it was to be submitted.
-        size: how many allocations it has.
-        placed_s: when each was placed.
-        whole: set once all are.
+        due_s: Scheduled submission time.
+        size: Number of allocations.
+        placed_s: When each allocation was placed.
+        all_placed: Set once every allocation is placed.
     """
 
     def __init__(self, due_s: float, size: int) -> None:
@@ -61,7 +59,7 @@ class Submitted:
 
 
 class _Change(Struct):
-    """The part of a line of the event stream that counts here."""
+    """The fields of an event that the benchmark reads."""
 
     k: str
     index: int = 0
@@ -70,12 +68,7 @@ class _Change(Struct):
 
 
 class Driver:
-    """Submits jobs and sees them placed.
-
-    Args:
-        stand: where to.
-        name: what its jobs' names begin with.
-    """
+    """Submit jobs whose names start with `name`, and record when they are placed."""
 
     def __init__(self, stand: Stand, name: str) -> None:
         self.jobs: dict[str, Submitted] = {}
@@ -87,7 +80,7 @@ class Driver:
 
     @asynccontextmanager
     async def following(self, replica: str) -> AsyncIterator[None]:
-        """Take note of what is placed meanwhile, as a replica tells it."""
+        """Record placements from a replica's event stream while the block runs."""
         task = asyncio.create_task(self._follow(replica))
         try:
             yield
@@ -106,7 +99,7 @@ class Driver:
                         job.whole.set()
 
     async def submit(self, due_s: float, job_file: Mapping[str, Any] | None = None) -> Submitted:
-        """Submit one job until somebody acknowledges it, or it is too late."""
+        """Submit one job, retrying until a replica acknowledges it or `LATE_S` has passed."""
         self._number += 1
         name, size = f"{self._name}-{self._number}", self._dice.randint(1, SIZE_MAX)
         job = self.jobs[f"default/{name}"] = Submitted(due_s, size)
@@ -129,7 +122,7 @@ class Driver:
         return job
 
     async def clog(self, count: int) -> None:
-        """Submit so many jobs that take all room for their like: one a node, and the others wait."""
+        """Submit `count` jobs so large that one fits on each node and the rest stay pending."""
         left = iter(range(count))
 
         async def caller() -> None:
@@ -157,7 +150,7 @@ class Driver:
                 group.create_task(caller())
 
     async def offer(self, per_s: float, seconds: float) -> None:
-        """An open load of so many placements a second, at random moments; returns when all are placed, or too late."""
+        """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late."""
         due_s = time.monotonic()
         end_s = due_s + seconds
         async with asyncio.TaskGroup() as group:
@@ -182,16 +175,16 @@ _JOB: Final = {
 async def run_bench(
     *, owners: list[int], seconds: float, per_s: float, callers: int, nodes: int, stuck: int, say: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Measure with each number of owners in turn, once with a leader killed, and once with every step timed.
+    """Measure each number of shard owners, then a leader failure, then with every callback timed.
 
     Args:
-        owners: how many replicas place; the last number is also that of the last two loads.
-        seconds: length of one load.
-        per_s: placements a second that the open loads offer.
-        callers: jobs that the closed load keeps waiting.
-        nodes: with a session each.
-        stuck: other jobs that wait for room all the time.
-        say: is told how far it is.
+        owners: Numbers of replicas that place jobs. The last two loads use the last number.
+        seconds: Duration of one load.
+        per_s: Placements per second offered by the open loop.
+        callers: Concurrency of the closed loop.
+        nodes: Number of nodes with a session.
+        stuck: Number of unschedulable jobs that stay pending throughout.
+        say: Receives progress messages.
     """
     shards = {}
     for count in owners:
@@ -228,7 +221,7 @@ async def _stand(owners: int, nodes: int, stuck: int, *, steps: bool = False) ->
 async def _measured(
     stand: Stand, name: str, load: Callable[[Driver], Awaitable[None]], seconds: float
 ) -> dict[str, Any]:
-    """One load, of which the first `WARM_S` count for processor time, conflicts and refusals alone."""
+    """Run one load. The warm-up counts only for CPU time, conflicts and rejections."""
     leader, driver = await stand.leader(), Driver(stand, name)
     before = await stand.outcomes()
     async with driver.following(leader):
@@ -249,7 +242,7 @@ async def _measured(
 
 
 def _figures(jobs: Sequence[Submitted], began_s: float, seconds: float) -> dict[str, float]:
-    """Of the jobs that were due, and the placements that were made, in the time that counts."""
+    """Compute throughput and latency within the measurement window."""
     counted = [job for job in jobs if began_s <= job.due_s < began_s + seconds]
     made = sum(began_s <= at < began_s + seconds for job in jobs for at in job.placed_s)
     taken_ms = np.array([1e3 * (at - job.due_s) for job in counted for at in job.placed_s])
@@ -262,7 +255,7 @@ def _figures(jobs: Sequence[Submitted], began_s: float, seconds: float) -> dict[
 
 
 def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
-    """Of the placements proposed: those that could not be made as decided, and those that no spare saved."""
+    """Return the shares of proposed placements that conflicted, and that were rejected."""
     proposed = max(1, outcomes.total())
     return {
         "conflict_share": (outcomes["spare"] + outcomes["refused"]) / proposed,
@@ -271,7 +264,7 @@ def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
 
 
 def _held(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
-    """Each figure of the replica where it is worst; those of steps where they were timed."""
+    """Return the event loop latencies of the worst replica."""
     replicas = [readings for readings in replicas if readings]
     found = _tail("timer_late", [[late for each in readings for late in each.late_ms] for readings in replicas])
     steps_ms = [[took / 1e6 for each in readings for took in each.steps_ns] for readings in replicas]
@@ -290,7 +283,7 @@ def _tail(name: str, replicas_ms: Sequence[Sequence[float]]) -> dict[str, float]
 
 
 async def _killed(stand: Stand, per_s: float, seconds: float) -> dict[str, Any]:
-    """An open load in the middle of which the leader is killed, as one of the others sees it."""
+    """Kill the leader halfway through an open-loop load, and observe from another replica."""
     leader = await stand.leader()
     witness = next(name for name in REPLICAS if name != leader)
     driver = Driver(stand, "killed")
@@ -330,7 +323,7 @@ _ROWS: Final = {
 
 
 def markdown_table(result: dict[str, Any]) -> str:
-    """The result for `docs/benchmarks.md`."""
+    """Format the result for `docs/benchmarks.md`."""
     at = result["environment"]
     columns = {}
     for count, found in result["owners"].items():

@@ -1,18 +1,15 @@
-"""The result of `skerry bench raft` as a part of `docs/benchmarks.md`.
-
-Owns: rows, their order and their words.  Must not know: how anything was measured.
-"""
+"""Format the result of the Raft benchmark for `docs/benchmarks.md`."""
 
 from __future__ import annotations
 
 from typing import Any
 
 Row = tuple[str, str, str, str, int]
-"""What it is; our figure, the peer's, the ratio's name; digits after the point."""
+"""Label, Skerry's figure, the peer's figure, the ratio's name, and decimal places."""
 
 
 def markdown_table(result: dict[str, Any]) -> str:
-    """Tables and sentences; peers' columns are empty where they were not measured."""
+    """Return the table and its notes. Cells of systems that were not measured are empty."""
     lines = ["| | Skerry | peer | ratio |", "| --- | ---: | ---: | ---: |"]
     for what, ours, theirs, ratio, digits in _rows(result["environment"]["outstanding"]):
         if ours in result["results"]:
@@ -86,7 +83,7 @@ def _cell(spread: dict[str, float] | None, digits: int) -> str:
 
 
 def _sentences(result: dict[str, Any]) -> list[str]:
-    """What the table does not say."""
+    """Describe the conditions of the measurement."""
     results, where, peers = result["results"], result["environment"], result["peers"]
     foreign = [one["foreign_cpu"] for one in where["conditions"]]
     lines = [

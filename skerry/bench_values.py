@@ -1,7 +1,4 @@
-"""The state machine of the benchmark: values under keys, as the peers keep them.
-
-Owns: how an entry says which value goes where, and the state in snapshots.  Must not know: who proposes or reads.
-"""
+"""A key-value state machine for the Raft benchmark."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ _SEPARATOR = b"\0"
 
 
 def write(key: bytes, value: bytes) -> bytes:
-    """The entry that puts `value` under `key`, which has no zero byte."""
+    """Encode a write. The key must not contain a zero byte."""
     return key + _SEPARATOR + value
 
 
@@ -28,7 +25,7 @@ class Values:
         self._checksum = 0
 
     def apply(self, entries: Sequence[Entry]) -> Sequence[int]:
-        """Answers each entry with its index."""
+        """Apply the entries and return their indexes."""
         table, checksum = self.table, self._checksum
         for entry in entries:
             if entry.kind == COMMAND:
@@ -39,11 +36,11 @@ class Values:
         return [entry.index for entry in entries]
 
     def freeze(self) -> Frozen:
-        """A copy: values are never changed, only replaced."""
+        """Return a shallow copy, which is safe because values are immutable."""
         return Frozen(dict(self.table), self._checksum)
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Take a frozen state; raises ValueError."""
+        """Load a snapshot. Raises ValueError."""
         try:
             self._checksum, self.table = msgspec.msgpack.decode(b"".join(chunks), type=tuple[int, dict[bytes, bytes]])
         except msgspec.DecodeError as error:
@@ -51,19 +48,19 @@ class Values:
 
 
 class Frozen:
-    """The state at one index.  The digest is over everything that was ever written, in order."""
+    """The state at one log index."""
 
     def __init__(self, table: dict[bytes, bytes], checksum: int) -> None:
         self._table = table
         self._checksum = checksum
 
     def chunks(self) -> Iterator[bytes]:
-        """The whole state."""
+        """Yield the serialized state."""
         yield msgspec.msgpack.encode((self._checksum, self._table))
 
     def digest(self) -> str:
-        """Equal for equal histories."""
+        """Return a checksum of all writes, in order."""
         return f"1:{self._checksum:08x}"
 
     def release(self) -> None:
-        """Nothing is held."""
+        """Do nothing: the copy holds no resources."""

@@ -1,12 +1,8 @@
-"""A replica under measurement: the process of `skerry replica`, and beside it how long its event loop is held.
+"""Run a production replica and record how long its event loop is blocked.
 
-Owns: the readings, one JSON object a line in the file that is the first argument.
-Must not know: what the replica does, or what the readings are for.
-
-Two things are read.  A *step* is one callback: a task from one suspension to the next, a timer, or a protocol that is
-given data.  And a timer falls due every few milliseconds: how *late* it is served tells of whole turns of the loop,
-which under load have many steps.  Time in which the thread had no processor counts for neither.
-Configuration comes from the environment.
+A *step* is one event loop callback. In addition, a timer fires every few milliseconds, and its lateness measures whole
+loop iterations. Time in which the thread was descheduled counts for neither. Readings are written as JSON lines to the
+file named by the first argument. Configuration comes from the environment.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ SAY_S = 0.25
 
 
 class Steps:
-    """A stopwatch for steps; `taken_ns` is the processor time of each."""
+    """Time event loop callbacks. `taken_ns` holds the CPU time of each."""
 
     def __init__(self, used_ns: Callable[[], int] = time.thread_time_ns) -> None:
         self.taken_ns: list[int] = []
@@ -41,7 +37,7 @@ class Steps:
         self._within = False
 
     def run(self, step: Callable[..., object], *args: object) -> None:
-        """Take a step; within another it is a part of that."""
+        """Run and time a callback. A nested callback counts as part of the outer one."""
         if self._within:
             step(*args)
             return
@@ -62,36 +58,36 @@ class Steps:
         return cast("uvloop.Loop", loop)
 
     def time_protocol(self, protocol: Any) -> None:
-        """Time what a class of protocols does with data: the loop calls that without scheduling it."""
+        """Time a protocol class's `data_received`, which the loop calls directly."""
         received = protocol.data_received
         protocol.data_received = lambda connection, data: self.run(received, connection, data)
 
 
 class Reading(Struct):
-    """One line: what was read since the line before."""
+    """The measurements since the previous reading."""
 
     at_s: float
     """Monotonic."""
     used_s: float
-    """Processor time of the loop's thread, in steps or not."""
+    """CPU time of the event loop thread."""
     late_ms: list[float]
     steps_ns: list[int]
 
 
 class Watch:
-    """Writes a `Reading` now and then, from its making until `end`."""
+    """Write a `Reading` periodically until `end` is called."""
 
     def __init__(self, out: BinaryIO, steps: Steps) -> None:
         self._out = out
         self._steps = steps
         self._call_later = partial(uvloop.Loop.call_later, cast("uvloop.Loop", asyncio.get_running_loop()))
-        """Past the stopwatch: reading is no step of the replica."""
+        """Bypasses the stopwatch, so that the measurement does not time itself."""
         self._late_ms: list[float] = []
         self._said_s, self._said_used_s = time.monotonic(), time.thread_time()
         self._begin(self._said_s, self._said_used_s)
 
     def end(self) -> None:
-        """Read no more."""
+        """Stop measuring."""
         self._timer.cancel()
 
     def _begin(self, now_s: float, used_s: float) -> None:

@@ -1,6 +1,7 @@
-"""The errors of the command line and the client, and their exit codes.
+"""The errors of the CLI and the client, and their exit codes.
 
-Owns: the mapping from an error to an exit code (DESIGN.md §13).  Must not know: click or HTTP.
+Exit codes: 0 success, 1 failed, 2 usage, 3 accepted but not ready in time, 4 unreachable, 5 forbidden, 6 unknown
+outcome, 70 internal error.
 """
 
 from __future__ import annotations
@@ -33,26 +34,26 @@ _EXIT_BY_CODE = {
 
 
 class Unreachable(SkerryError):
-    """No replica answered at any of the addresses."""
+    """No replica responded at any of the addresses."""
 
     code = "unreachable"
     retryable = True
 
 
 class ClientMisused(SkerryError):
-    """The client is used before it is opened, after it was closed, or elsewhere, or opened twice or wrongly."""
+    """The client was used while closed or from another event loop, opened twice, or given a malformed token."""
 
     code = "client-misused"
 
 
 class NotPlaced(SkerryError):
-    """The job was accepted, but did not reach the state waited for in time."""
+    """The job was accepted, but did not reach the expected state in time."""
 
     code = "not-placed"
 
 
 class NotComplete(SkerryError):
-    """All of a batch is placed, but it is not complete in time."""
+    """A batch job was fully placed, but did not complete in time."""
 
     code = "not-complete"
 
@@ -64,7 +65,7 @@ class JobFailed(SkerryError):
 
 
 class UsageError(SkerryError):
-    """The command line asks for something that cannot be."""
+    """The command-line arguments are invalid."""
 
     code = "usage"
 
@@ -76,17 +77,17 @@ class DevError(SkerryError):
 
 
 class NoProcessControl(SkerryError):
-    """A fault needs the cluster's processes, and only its addresses are known."""
+    """A fault needs to control the cluster's processes, but the cluster is remote."""
 
     code = "no-process-control"
 
 
 class ApiError(SkerryError):
-    """A replica answered with a problem document (RFC 9457).
+    """A replica responded with an RFC 9457 problem document.
 
     Attributes:
-        address: of the replica.
-        repeated: whether an earlier attempt of the same call may have been carried out already.
+        address: The replica's address.
+        repeated: Whether an earlier attempt of the same request may have taken effect.
     """
 
     repeated = False
@@ -106,7 +107,7 @@ class ApiError(SkerryError):
 
 
 def exit_code(error: SkerryError) -> int:
-    """The exit code of the contract for `error`."""
+    """Return the process exit code for `error`."""
     if isinstance(error, ApiError) and error.status in (401, 403):
         return NOT_ALLOWED
     if error.code in _EXIT_BY_CODE:

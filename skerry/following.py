@@ -1,9 +1,4 @@
-"""Events of one replica after another, as if one had told them all.
-
-Owns: where the next replica has to begin, and what of it was told already.  Must not know: HTTP, what a change means.
-
-Replicas tell the same changes of an index in the same order.  One that dies may have told some of an index only.
-"""
+"""Helpers that make retries safe: serial numbers for writes, and a resumable cursor for the event stream."""
 
 from __future__ import annotations
 
@@ -15,32 +10,34 @@ _NO_CHANGES = ("heartbeat", "gap", *_LAST_WORDS)
 
 
 class Following:
-    """How far a reader of events has come.
+    """A position in the event stream, used to skip duplicates after failing over to another replica.
+
+    All replicas send the changes of a log index in the same order, but a replica may fail partway through an index.
 
     Args:
-        since: the last index that it knows.
+        since: The last index that the reader has seen.
     """
 
     def __init__(self, since: int) -> None:
         self._known = since
-        """The reader has all changes up to this index."""
+        """All changes up to this index have been delivered."""
         self._told = 0
-        """Changes of the next index that it has; there may be more."""
+        """How many changes of the next index have been delivered."""
         self._repeated = 0
-        """Of these, how many the replica at hand is yet to tell again."""
+        """How many of those the current replica has yet to repeat."""
         self._began = False
 
     def since(self) -> int:
-        """What to ask the next replica for."""
+        """Prepare for a new replica, and return the index to resume from."""
         self._repeated = self._told
         return self._known
 
     def is_news(self, event: Mapping[str, Any]) -> bool:
-        """Take in a line of a replica; whether the reader should have it."""
+        """Record an event, and return whether to deliver it to the reader."""
         index, kind = event["index"], event.get("k")
         if kind in _NO_CHANGES:
             if self._began and index < self._known + bool(self._told):
-                return False  # this replica is behind the one before
+                return False  # this replica is behind the previous one
             self._began = True
             self._known, self._told, self._repeated = index, 0, 0
             return kind not in _LAST_WORDS

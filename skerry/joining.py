@@ -1,7 +1,4 @@
-"""How a new machine joins a running cluster: it asks there for the others, and to be taken in.
-
-Owns: what is asked before the replica's process begins its work.  Must not know: how a replica is taken in.
-"""
+"""``skerry replica --join``: discover the members of a running cluster and add this replica before it starts."""
 
 from __future__ import annotations
 
@@ -21,25 +18,25 @@ from skerry.client import Client
 from skerry.errors import Unreachable
 
 PATIENCE_S = 30.0
-WILDCARDS = ("", "0.0.0.0", "[::]")  # noqa: S104  refused as an address, not bound
+WILDCARDS = ("", "0.0.0.0", "[::]")  # noqa: S104  rejected, never bound
 IDENTITY_FILE = "identity.json"
-"""A directory with it has belonged to a cluster, and knows the others by itself."""
+"""Present in a data directory that has been used before, and may already know its peers."""
 
 
 async def join(loaded: Loaded, say: Callable[[str], None]) -> Loaded:
-    """The configuration with the replicas of the cluster that `replica.join` names; it knows this one then.
+    """Join the cluster named by `replica.join`, and return the configuration with its members as peers.
 
-    A directory that belongs to the cluster already needs nobody's answer: everybody may be starting at once.
-    `say` is told for whom it waits.
+    A replica with an existing data directory starts even if the cluster is unreachable, because all replicas may be
+    restarting at once.
 
     Raises:
-        ConfigError: nobody could reach this replica at its own address.
-        SkerryError: the cluster did not answer, or refused.
+        ConfigError: This replica has no address that others can dial.
+        SkerryError: The cluster was unreachable or rejected the request.
     """
-    loaded.require("replica.id", "replica.dir", "security.api_token")
+    loaded.require("replica.id", "replica.data_dir", "security.api_token")
     mine = loaded.config.replica
     address = own_address(loaded)
-    knows = (Path(mine.dir) / IDENTITY_FILE).exists()
+    knows = (Path(mine.data_dir) / IDENTITY_FILE).exists()
     async with Client(mine.join, token=loaded.config.security.api_token) as client:
         try:
             found = await _entered(client, loaded, address, say, patience_s=0 if knows else PATIENCE_S)
@@ -53,14 +50,14 @@ async def join(loaded: Loaded, say: Callable[[str], None]) -> Loaded:
 
 
 def own_address(loaded: Loaded) -> str:
-    """Where the others reach this replica: as replica.peers says, else where it listens; raises ConfigError."""
+    """Return this replica's address from `replica.peers`, or else its listen address; raises ConfigError."""
     mine = loaded.config.replica
     address = mine.peers.get(mine.id) or mine.listen_links
     host, _, port = address.rpartition(":")
     if host in WILDCARDS or port == "0":
         raise ConfigError(
-            f"nobody can reach {mine.id} at {address}",
-            hint=f"name the address that the others see: --set replica.peers={mine.id}=HOST:PORT",
+            f"other replicas cannot reach {mine.id} at {address}",
+            hint=f"set the address that they should dial: --set replica.peers={mine.id}=HOST:PORT",
             key="replica.peers",
             origin=loaded.origin("replica.listen_links"),
         )
@@ -70,9 +67,9 @@ def own_address(loaded: Loaded) -> str:
 async def _entered(
     client: Client, loaded: Loaded, address: str, say: Callable[[str], None], *, patience_s: float
 ) -> list[dict[str, Any]]:
-    """The members, this replica among them at this address; a cluster that is just starting is waited for.
+    """Add this replica if needed and return the members, waiting up to `timeout_s` for the cluster to respond.
 
-    Who has been a member and is none any more was removed: it is not taken in anew, for its store never is.
+    A replica that was removed is not added again, because its store is permanently retired.
     """
     replica, deadline_s, told = loaded.config.replica.id, time.monotonic() + patience_s, False
     while True:
@@ -92,11 +89,11 @@ async def _entered(
 
 
 def _has_been_member(loaded: Loaded) -> bool:
-    """Whether the directory holds the log of a cluster; one that was started before it was taken in has none."""
+    """Return whether the data directory contains a cluster's log."""
     config = loaded.config
     owner = Owner(config.replica.id, config.cluster.name, config.raft.segment_bytes)
     try:
-        store, _ = survivor(Path(config.replica.dir), owner, SystemDice())
+        store, _ = survivor(Path(config.replica.data_dir), owner, SystemDice())
     except SkerryError:
         return False
     store.close()

@@ -1,9 +1,3 @@
-"""What the kernel holds a process to: read from its cgroups, for `skerry job show --limits`.
-
-Owns: reading cgroup v1, hybrid and v2 limit files of a pid (cgroups(7), cgroup-v2.rst).
-Must not know: how the limits came to be set.
-"""
-
 from __future__ import annotations
 
 from pathlib import Path
@@ -11,11 +5,11 @@ from pathlib import Path
 from msgspec import Struct
 
 UNLIMITED_V1 = 1 << 62
-"""Memory limits of v1 at or above this are "no limit"."""
+"""A cgroup v1 memory limit at or above this value means "no limit"."""
 
 
 class KernelLimits(Struct, frozen=True):
-    """Limits in force; None = no limit, or not readable."""
+    """A process's effective cgroup limits; None means unlimited or unreadable."""
 
     cgroup: str
     cpu_millicores: int | None
@@ -24,7 +18,7 @@ class KernelLimits(Struct, frozen=True):
 
 
 def kernel_limits(pid: int, proc: Path = Path("/proc"), root: Path = Path("/sys/fs/cgroup")) -> KernelLimits | None:
-    """Limits of the cgroups that `pid` is in, or None where that process is not of this machine."""
+    """Read the cgroup v1 or v2 limits of `pid` (see cgroups(7)); None if there is no such process on this machine."""
     try:
         lines = (proc / str(pid) / "cgroup").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -47,7 +41,7 @@ def kernel_limits(pid: int, proc: Path = Path("/proc"), root: Path = Path("/sys/
 
 
 def _memberships(line: str) -> list[tuple[str, str]]:
-    """(controller, path) pairs of one line of /proc/PID/cgroup; the v2 hierarchy has controller ""."""
+    """Parse a line of /proc/PID/cgroup into (controller, path) pairs. The v2 hierarchy has controller ""."""
     _, controllers, path = line.split(":", 2)
     return [(controller, path) for controller in controllers.split(",")]
 

@@ -1,12 +1,3 @@
-"""Names for requests that have no id of their own, so that asking again is safe.
-
-Owns: the client session in which requests are numbered, and when the next one is opened.
-Must not know: what a request does, or which replica answers.
-
-A session serves for `REQUESTS_MAX` requests, as many as it remembers, and for half of the time that it lasts.  So it
-needs no renewal, and none of its answers is forgotten while somebody may still ask for it.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -22,13 +13,16 @@ CLOSE_S = 1.0
 
 
 class Numbered:
-    """The requests of one client.
+    """Assigns a (session, serial) key to writes that have no request ID, so that the cluster can deduplicate retries.
+
+    A session is replaced after `REQUESTS_MAX` requests, which is as many responses as the cluster remembers, or after
+    half its TTL. It therefore needs no renewal, and no response is forgotten while a retry is possible.
 
     Args:
-        call: asks any replica.
-        client: who this is, for people.
-        lasts_s: longest that a request is asked again.
-        now_ns: a clock that counts suspended time too.
+        call: Sends a request to any replica.
+        client: A name for this client, shown to operators.
+        retry_window_s: The longest time for which a request is retried.
+        now_ns: A clock that counts suspended time.
     """
 
     def __init__(self, call: Call, *, client: str, lasts_s: float, now_ns: Callable[[], int]) -> None:
@@ -42,7 +36,7 @@ class Numbered:
         self._opening = asyncio.Lock()
 
     async def name(self) -> dict[str, str]:
-        """A name for the next request, as its query; to be used for that one alone, as often as it is asked."""
+        """Return the query parameters that identify a new request. Reuse them only for its retries."""
         async with self._opening:
             if not self._session or self._serial == REQUESTS_MAX or self._now_ns() >= self._until_ns:
                 await self._open()
@@ -50,12 +44,12 @@ class Numbered:
             return {"session": self._session, "serial": str(self._serial)}
 
     def over(self, name: dict[str, str]) -> None:
-        """The session of that name is no more: the next request gets another one."""
+        """Discard the session of `key` because it has expired."""
         if name["session"] == self._session:
             self._session = ""
 
     async def close(self) -> None:
-        """End the session at hand; if nobody can be told now, it ends by itself."""
+        """Close the current session. If that fails, it expires on its own."""
         if self._session:
             with suppress(SkerryError):
                 await self._call("POST", f"/v1/sessions/{self._session}/close", {}, timeout_s=CLOSE_S)

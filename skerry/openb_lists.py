@@ -1,7 +1,4 @@
-"""Lists of nodes and tasks in the form of Alibaba's ``cluster-trace-gpu-v2023`` (openb).
-
-Owns: the columns, and what is wrong in which line.  Must not know: what is done with them.
-"""
+"""Read node and task lists in the format of Alibaba's ``cluster-trace-gpu-v2023`` (openb)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What comes before anything runs: our own packages, assertions on.
-
-Owns: the refusal to start in a process that would mislead.  Must not know: the commands.
-"""
+"""Check the Python environment before any command runs."""
 
 from __future__ import annotations
 
@@ -12,14 +9,14 @@ from pathlib import Path
 PACKAGES = ("raft", "cluster", "scheduler", "agents", "chaos")
 
 
-def problem() -> str | None:
-    """Why this interpreter must not run Skerry, or None.
+def check_environment() -> str | None:
+    """Return the reason why this interpreter cannot run Skerry safely, or None.
 
-    Five of our import names belong to other distributions too, and installers do not notice
-    when two of them overwrite each other; assertions are part of the program.
+    Assertions must be enabled. Also, other distributions use five of our top-level package names, and installers
+    overwrite such packages without warning.
     """
     if sys.flags.optimize:
-        return "Skerry does not run with assertions off: start Python without -O and PYTHONOPTIMIZE"
+        return "Skerry does not run with assertions disabled: start Python without -O and PYTHONOPTIMIZE"
     home = Path(__file__).resolve().parent.parent
     for name in PACKAGES:
         spec = find_spec(name)

@@ -1,9 +1,6 @@
-"""The client's end of a stream: many calls in flight on one WebSocket to one replica.
+"""The client side of a stream, which multiplexes many API requests over one WebSocket to a replica.
 
-Owns: credits, matching answers to callers, and what is known of a call when the connection breaks.
-Must not know: which replica is asked, or whether asking again is right (`skerry.client`).
-
-Calls made in one turn of the event loop travel in one frame, and so do the answers that are ready together.
+Requests made in the same event loop iteration share a frame.
 """
 
 from __future__ import annotations
@@ -29,15 +26,14 @@ from skerry.errors import Unreachable
 ANSWER_BYTES_MAX = 256 << 20
 CLOSE_S = 0.2
 CONNECT_TIMEOUT_S = 2.0
-_PATIENCE_S = 3600.0
 
 
 class Stream:
-    """One open stream; made by `open_stream`.
+    """An open stream; created by `open_stream`.
 
     Attributes:
-        node: the replica at the other end.
-        leader: who leads, as it said last; "" = nobody.
+        node: The ID of the replica at the other end.
+        leader: The leader that the replica last reported; "" if unknown.
     """
 
     def __init__(self, channel: Channel, welcome: bytes) -> None:
@@ -57,27 +53,27 @@ class Stream:
 
     @property
     def ended(self) -> bool:
-        """Whether the connection is gone."""
+        """Whether the connection is closed."""
         return self._why_ended is not None
 
     async def call(self, method: str, target: str, body: bytes = b"") -> Answered:
-        """One call and its answer, whatever its status; waits for credit.  Cancelling it forgets the answer.
+        """Send a request once a credit is available, and return its response, whatever the status.
 
         Raises:
-            BodyTooLarge, Unreachable: it certainly did not leave.
-            OutcomeUnknown: the connection broke before its answer.
+            BodyTooLarge, Unreachable: The request was definitely not sent.
+            OutcomeUnknown: The connection failed before the response arrived.
         """
         if len(body) > self._body_bytes_max:
-            raise BodyTooLarge(f"the body has over {self._body_bytes_max} bytes", hint="send less")
+            raise BodyTooLarge(f"the body exceeds {self._body_bytes_max} bytes", hint="send a smaller body")
         if self._why_ended is not None:
-            raise Unreachable(f"the stream to {self.node} has ended: {self._why_ended}", hint="ask again")
+            raise Unreachable(f"the stream to {self.node} has ended: {self._why_ended}", hint="retry")
         future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
         self._waiting.append((future, method, target, body))
         self._bell.ring()
         return await future
 
     async def close(self) -> None:
-        """End it; who still waits learns that nothing is known."""
+        """Close the stream and fail all pending requests."""
         self._end("closed")
         for task in self._tasks:
             task.cancel()
@@ -102,14 +98,14 @@ class Stream:
     async def _send(self) -> None:
         try:
             while True:
-                await self._bell.wait(_PATIENCE_S)
+                await self._bell.wait()
                 while frame := self._frame():
                     await self._channel.send_bytes(encode_calls(frame))
         except ConnectionError as error:
             self._end(str(error))
 
     def _frame(self) -> list[tuple[int, str, str, bytes]]:
-        """The calls that credit and a frame's size allow; who was cancelled meanwhile is left out."""
+        """Take as many queued requests as credits and frame size allow, skipping cancelled ones."""
         calls: list[tuple[int, str, str, bytes]] = []
         size, waiting, sent = 0, self._waiting, self._sent
         while waiting and len(sent) < self._credits and size < FRAME_BYTES:
@@ -122,30 +118,25 @@ class Stream:
         return calls
 
     def _end(self, why: str) -> None:
-        """Nobody will be answered any more: tell them what is known."""
+        """Abort the connection and fail all queued and in-flight requests."""
         if self._why_ended is not None:
             return
         self._why_ended = why
         self._channel.cut()
         for future, *_ in self._waiting:
             if not future.done():
-                future.set_exception(Unreachable(f"not sent to {self.node}: {why}", hint="ask again"))
+                future.set_exception(Unreachable(f"not sent to {self.node}: {why}", hint="retry"))
         for future in self._sent.values():
             if not future.done():
                 future.set_exception(
                     OutcomeUnknown(
-                        f"{self.node} was gone before its answer: {why}", hint="ask with the same request id"
+                        f"{self.node} disconnected before responding: {why}", hint="retry with the same request id"
                     )
                 )
 
 
 class StreamsOut:
-    """The streams of one client, one an address, each opened when it is first asked for.
-
-    Args:
-        client: what connections are opened with.
-        token: of the API.
-    """
+    """A client's streams, opened on demand, one per address."""
 
     def __init__(self, client: Client, token: str) -> None:
         self._client = client
@@ -153,16 +144,16 @@ class StreamsOut:
         self._opening: dict[str, asyncio.Task[Stream | None]] = {}
 
     async def to(self, address: str) -> Stream | None:
-        """The stream to ``host:port``; None where nobody speaks this protocol.  Raises Unreachable."""
+        """Return the stream to ``host:port``, or None if the server rejects streams. Raises Unreachable."""
         opening = self._opening.get(address)
         if opening is None or (opening.done() and _over(opening)):
             opening = asyncio.get_running_loop().create_task(self._open(address))
-            opening.add_done_callback(_over)  # its error counts as seen, even when all who waited have gone
+            opening.add_done_callback(_over)  # retrieves the exception, in case all waiters were cancelled
             self._opening[address] = opening
         return await asyncio.shield(opening)
 
     async def close(self) -> None:
-        """End all."""
+        """Close all streams."""
         for opening in self._opening.values():
             opening.cancel()
         for ended in await asyncio.gather(*self._opening.values(), return_exceptions=True):
@@ -176,11 +167,11 @@ class StreamsOut:
         except DialRefused:
             return None
         except (ConnectionError, TimeoutError, ProtocolViolation) as error:
-            raise Unreachable(f"no stream to {address}: {error or type(error).__name__}", hint="ask again") from None
+            raise Unreachable(f"no stream to {address}: {error or type(error).__name__}", hint="retry") from None
 
 
 def _over(opening: asyncio.Task[Stream | None]) -> bool:
-    """Whether an attempt failed, or its stream has ended."""
+    """Return whether opening failed or the stream has since closed."""
     if opening.cancelled() or opening.exception() is not None:
         return True
     stream = opening.result()
@@ -188,11 +179,11 @@ def _over(opening: asyncio.Task[Stream | None]) -> bool:
 
 
 async def open_stream(client: Client, address: str, token: str) -> Stream:
-    """Open a stream to the replica at ``host:port``; the caller bounds the wait.
+    """Open a stream to the replica at ``host:port``. The caller sets the timeout.
 
     Raises:
-        DialRefused: it answered, but not with a stream.
-        ConnectionError, ProtocolViolation: no replica of this version answered.
+        DialRefused: The server rejected the upgrade.
+        ConnectionError, ProtocolViolation: No compatible replica responded.
     """
     headers = {"Authorization": f"Bearer {token}"}
     channel = await client.dial(

@@ -1,10 +1,6 @@
-"""Bringing a cluster's trace home through its API.
+"""Download a cluster's trace files through the API.
 
-Owns: which files are asked of whom, resuming, and what a replica may name a file.
-Must not know: what the lines mean.
-
-Every replica offers the files of its own trace directory.  A file is asked of the first address that has it; what is in
-`out` already is kept and goes on from there, since trace files only grow.
+Each file comes from the first replica that has it. Trace files only grow, so partial downloads are resumed.
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ from msgspec import Struct
 from skerry.errors import ApiError, Unreachable
 
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
-"""What a replica may call a file: it becomes a name in a directory of ours."""
+"""Allowed file names. Names come from the server and become local paths, so they must be validated."""
 TOTAL_BYTES_MAX = 8 << 30
 FILES_AT_ONCE = 4
 CONNECT_S = 5.0
@@ -31,7 +27,7 @@ CHUNK_BYTES = 256 << 10
 
 
 class Fetched(Struct, frozen=True):
-    """What a fetch brought: the folder, its files, the bytes that came now, and who did not answer."""
+    """The result of a download: the directory, the file count, the bytes transferred and the unreachable replicas."""
 
     trace: str
     files: int
@@ -49,11 +45,11 @@ class _Listing(Struct, frozen=True):
 
 
 async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fetched:
-    """Copy every trace file that the replicas at `addresses` offer into `out`.
+    """Download every trace file from the replicas at `addresses` into `out`.
 
     Raises:
-        Unreachable: nobody answered, or an answer ended early; what came is kept, ask again.
-        ApiError: a replica refused.
+        Unreachable: No replica responded, or a download was interrupted. Retry to resume.
+        ApiError: A replica rejected the request.
     """
     urls = [(address if "://" in address else f"http://{address}").rstrip("/") for address in addresses]
     await asyncio.to_thread(out.mkdir, parents=True, exist_ok=True)
@@ -61,7 +57,7 @@ async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fet
     async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}, timeout=limits) as session:
         listings = await asyncio.gather(*(_listing(session, url) for url in urls))
         if all(listing is None for listing in listings):
-            raise Unreachable(f"no replica answered at {', '.join(urls)}", hint="check the addresses")
+            raise Unreachable(f"no replica responded at {', '.join(urls)}", hint="check the addresses")
         sources: dict[str, tuple[str, int]] = {}
         for url, listing in zip(urls, listings, strict=True):
             for file in listing.files if listing is not None else ():
@@ -89,7 +85,7 @@ async def _listing(session: aiohttp.ClientSession, url: str) -> _Listing | None:
 
 
 async def _file(session: aiohttp.ClientSession, turns: asyncio.Semaphore, url: str, file: Path, size: int) -> int:
-    """Fetch what `file` lacks; returns how many bytes came."""
+    """Download the missing part of `file` and return the number of bytes received."""
     have = await asyncio.to_thread(_size, file)
     if have >= size:
         return 0
@@ -105,8 +101,8 @@ async def _file(session: aiohttp.ClientSession, turns: asyncio.Semaphore, url: s
                         came += len(chunk)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise Unreachable(
-                f"{url} broke off in the middle of {file.name}: {error or type(error).__name__}",
-                hint="ask again: the fetch goes on where it ended",
+                f"the download of {file.name} from {url} was interrupted: {error or type(error).__name__}",
+                hint="retry to resume the download",
             ) from None
     return came
 

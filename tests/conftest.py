@@ -1,7 +1,8 @@
-"""What every test shares: honest skips.
+"""Skip tests whose requirements are missing, and group tests for parallel runs.
 
-A test that needs root, cgroups, qemu, a browser or Docker is skipped where these do not exist, with the reason;
-with SKERRY_NO_SKIPS=1 (continuous integration) a skip is a failure.
+A test marked `root`, `qemu`, `browser` or `docker` is skipped, with the reason, where that is unavailable. With
+SKERRY_NO_SKIPS=1, as in CI, a skip is a failure. Only tests marked `external_data` may still skip, because their
+input is not in the repository.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ import shutil
 from pathlib import Path
 
 import pytest
-from compose_cluster import why_no_docker
+
+from tests.support.compose_cluster import why_no_docker
 
 NO_SKIPS = os.environ.get("SKERRY_NO_SKIPS") == "1"
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-"""Processes that tests start would each compile the program for themselves, which is half of what a start costs."""
+"""Without cached bytecode, every process that a test starts would take twice as long to start."""
 
 
 def _why_no_root() -> str:
@@ -40,7 +42,19 @@ NEEDS = {"root": _why_no_root, "qemu": _why_no_qemu, "browser": _why_no_browser,
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--rewrite", action="store_true", help="write the output of transcripts down as it is now")
+    parser.addoption("--rewrite", action="store_true", help="update the expected output of the Raft transcripts")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Under `--dist loadgroup`, keep each file on one worker, and all root tests on the same one.
+
+    Root tests check that the machine's other cgroups stay unchanged, so they must not overlap.
+    """
+    if config.getoption("loadgroup", False):
+        for item in items:
+            group = "root" if item.get_closest_marker("root") else item.nodeid.partition("::")[0]
+            item.add_marker(pytest.mark.xdist_group(group))
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -52,7 +66,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]):
     report = yield
-    if NO_SKIPS and report.skipped and not hasattr(report, "wasxfail"):
+    if NO_SKIPS and report.skipped and not hasattr(report, "wasxfail") and not item.get_closest_marker("external_data"):
         report.outcome = "failed"
         report.longrepr = f"{item.nodeid} was skipped, which SKERRY_NO_SKIPS=1 forbids: {call.excinfo}"
     return report

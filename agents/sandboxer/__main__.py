@@ -1,11 +1,7 @@
-"""``python -m agents.sandboxer``: the process itself.
+"""The sandboxer process: arguments, startup, signals and shutdown.
 
-Owns: arguments, the lock on the directory, signals, the order of starting and of ending.
-Must not know: what a workload is.
-
-SIGTERM and SIGINT stop all workloads (grace, then kill), remove every cgroup and the socket, and
-end.  SIGKILL leaves `keep` workloads running, to be adopted by the next sandboxer of the directory.
-Exit status: 0 done, 1 it could not start or something could not be removed.
+SIGTERM and SIGINT stop all workloads gracefully, then remove the cgroups and the socket. After SIGKILL, the next
+sandboxer adopts the surviving workloads. The exit status is 1 if startup or cleanup failed.
 """
 
 from __future__ import annotations
@@ -42,30 +38,30 @@ READY: Final = b"ready"
 
 
 class CannotStart(Exception):
-    """Why this sandboxer ends at once."""
+    """The sandboxer cannot start."""
 
 
 def parse_arguments(arguments: list[str]) -> argparse.Namespace:
-    """The command line."""
-    parser = argparse.ArgumentParser(prog="sandboxer", description="The parent of all workloads of a Skerry node.")
-    parser.add_argument("--dir", required=True, help="the agent's directory")
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(prog="sandboxer", description="Run and supervise a Skerry node's workloads.")
+    parser.add_argument("--dir", required=True, help="the agent's data directory")
     parser.add_argument("--node", required=True)
     parser.add_argument("--cluster", required=True)
     parser.add_argument("--cgroup-root", default="", help="parent of the node's cgroups in each hierarchy")
     parser.add_argument("--cgroups", choices=detect.KINDS, default="auto")
-    parser.add_argument("--bridge-subnet", default="", help="of workloads with a bridge network; default: a free one")
+    parser.add_argument("--bridge-subnet", default="", help="subnet for bridge networking; default: a free one")
     parser.add_argument(
-        "--users", default="", help="that workloads are outside, FIRST:COUNT, or off; default: unused ones"
+        "--users", default="", help="host UIDs for workloads, as FIRST:COUNT or off; default: an unused range"
     )
     parser.add_argument("--trace-dir", default="")
     parser.add_argument("--output-bytes-max", type=int, default=8 << 20)
     parser.add_argument("--revision", default="")
-    parser.add_argument("--detach", action="store_true", help="return once it listens")
+    parser.add_argument("--detach", action="store_true", help="daemonize, and return once the socket is listening")
     return parser.parse_args(arguments)
 
 
 def main(arguments: list[str]) -> int:
-    """Run a sandboxer; returns its exit status."""
+    """Run a sandboxer and return its exit status."""
     options = parse_arguments(arguments)
     ready = _detach() if options.detach else -1
     try:
@@ -76,10 +72,10 @@ def main(arguments: list[str]) -> int:
 
 
 def _detach() -> int:
-    """Go on in a child that is nobody's; the parent returns when the child is ready or ended.
+    """Daemonize. The parent exits as soon as the child is ready or has died.
 
     Returns:
-        In the child, a descriptor to write `READY` to.
+        In the child, the file descriptor to write `READY` to.
     """
     read, write = os.pipe2(os.O_CLOEXEC)
     if os.fork() == 0:
@@ -91,7 +87,7 @@ def _detach() -> int:
 
 
 class Sandboxer:
-    """Everything of one process, put together."""
+    """Wire up the sandboxer's components and run its event loop."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._directory = os.path.abspath(options.dir)
@@ -100,7 +96,7 @@ class Sandboxer:
         journal_path = os.path.join(self._directory, protocol.JOURNAL_NAME)
         contents = journal_file.read(journal_path)
         if contents.damaged:
-            _log(f"{contents.damaged} records of the journal are damaged; it is kept as {journal_path}.damaged")
+            _log(f"{contents.damaged} journal records are corrupt; the original is saved as {journal_path}.damaged")
         tree = detect.tree_name(options.cgroup_root, options.cluster, options.node)
         self._isolation = isolation.find(options.cgroups, tree, self._directory, options.users)
         linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
@@ -158,7 +154,7 @@ class Sandboxer:
         self._status = 0
 
     def run(self, ready: int) -> int:
-        """Serve until told to end."""
+        """Serve until shutdown and return the exit status. `ready` is the pipe from `_detach`, or -1."""
         self._journal.open()
         self._take_signals()
         self._desk.open(self._runtime, self._finish)
@@ -193,7 +189,7 @@ class Sandboxer:
             self._runtime.dispatch(ev.ShutdownAsked(None, True))
 
     def _journal_failed(self, why: str) -> None:
-        _log(f"the journal cannot be written, starts are refused: {why}")
+        _log(f"the journal cannot be written, rejecting starts: {why}")
         self._runtime.dispatch(ev.JournalFailed(why))
 
     def _finish(self, finish: ev.Finish) -> None:
@@ -230,7 +226,7 @@ class Sandboxer:
 
 
 def _lock(directory: str) -> int:
-    """Hold the directory."""
+    """Lock the data directory against other sandboxers."""
     fd = os.open(os.path.join(directory, protocol.LOCK_NAME), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     if not linux.lock(fd, LOCK_WAIT_S):
         os.close(fd)
@@ -239,13 +235,13 @@ def _lock(directory: str) -> int:
 
 
 def _compact(path: str, recall: adoption.Recall, *, keep_damaged: bool) -> None:
-    """Begin the journal anew; on a full disk the old one goes on, for whoever fills it has to be stoppable."""
+    """Compact the journal. On a full disk keep the old one, so the workload that filled it can still be stopped."""
     try:
         journal_file.rewrite(path, recall.records, keep_damaged=keep_damaged)
     except OSError as error:
         if not recall.of_this_boot:
             raise
-        _log(f"the journal is not compacted: {error}")
+        _log(f"cannot compact the journal: {error}")
 
 
 def _trace_path(directory: str, node: str, incarnation: str) -> str | None:
@@ -256,7 +252,7 @@ def _trace_path(directory: str, node: str, incarnation: str) -> str | None:
 
 
 def _log(text: str) -> None:
-    with contextlib.suppress(OSError):  # a full disk costs the line, not what was to be done about it
+    with contextlib.suppress(OSError):  # a full disk must not break the caller
         sys.stderr.write(f"{time.strftime('%Y-%m-%dT%H:%M:%S%z')} sandboxer[{os.getpid()}]: {text}\n")
         sys.stderr.flush()
 

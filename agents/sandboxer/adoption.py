@@ -1,11 +1,7 @@
-"""What a new sandboxer finds: the journal and the cgroup tree, put together.
+"""Recover state after a sandboxer restart from the journal and the cgroup tree, and adopt running workloads.
 
-Owns: the rules of who is still running, and how sure that is.
-Must not know: clients, or how anything is started.
-
-The cgroup tree is the truth about what runs; it cannot outlive the kernel.  A process is trusted
-only if, after its pidfd is open, start time and cgroup are those recorded: a pid that was reused
-meanwhile fails that, and nothing is ever signalled by number.
+The cgroup tree is the source of truth for what is running. To guard against PID reuse, a process is adopted only if its
+start time and cgroup match the recorded ones *after* its pidfd is open. Signals always go through the pidfd.
 """
 
 from __future__ import annotations
@@ -23,7 +19,6 @@ from agents.sandboxer.birth import WAITING_NAME
 from agents.sandboxer.cgroups.base import Backend
 from agents.sandboxer.events import Memory, Status, Survivor
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.journal_file import Record
 from agents.sandboxer.kernel import LINUX
 from agents.sandboxer.linux import TICK_NS, ProcessStat
 from agents.sandboxer.spec import Card, Key
@@ -31,15 +26,17 @@ from agents.sandboxer.spec import Card, Key
 if TYPE_CHECKING:
     from agents.sandboxer.surroundings import Kernel
 
+Record = dict[str, Any]
+
 IDENTITY_VERSION: Final = 1
-NOT_STARTED: Final = "its sandboxer ended before the program ran"
-UNSEEN: Final = "it ended while no sandboxer was there to see it"
-REBOOTED: Final = "the machine was started anew"
+NOT_STARTED: Final = "the sandboxer died before the workload started"
+UNSEEN: Final = "it exited while no sandboxer was running"
+REBOOTED: Final = "the machine rebooted"
 
 
 @dataclass(slots=True)
 class Found:
-    """Descriptors of an attempt found running."""
+    """Process handles of a running attempt found during recovery."""
 
     name: str
     pid: int
@@ -47,28 +44,28 @@ class Found:
     init_pid: int = 0
     init_pidfd: int = -1
     network: dict[str, Any] | None = None
-    """Its address and published ports, where it has its own."""
+    """Its address and published ports, if it uses bridge networking."""
     user: int = 0
-    """Who it is outside its user namespace; 0 = it has none."""
+    """Its host UID, or 0 if it has no user namespace."""
 
 
 @dataclass(slots=True)
 class Recall:
-    """Everything a new sandboxer knows."""
+    """The result of recovery."""
 
     memory: Memory
     found: dict[Key, Found]
     records: list[Record]
-    """The journal, rewritten without what is forgotten."""
+    """The compacted journal."""
     leftovers: tuple[str, ...]
-    """Groups that are nobody's: their sandboxer died while making them; killed, to be removed."""
+    """Cgroups without a valid identity, left by a crash during creation. Already killed, not yet removed."""
     of_this_boot: bool
-    """Whether the journal as it was read can be gone on with: what is added to it counts as of its last boot."""
+    """Whether the old journal is from this boot, and can therefore be appended to without rewriting it."""
 
 
 @dataclass(slots=True)
 class _Remembered:
-    """One attempt by its journal records."""
+    """One attempt's state according to the journal."""
 
     card: Card
     boot: str
@@ -107,7 +104,7 @@ class _Journal:
 
 
 def card_of(record: dict[str, Any]) -> Card:
-    """Inverse of `attempts.card_fields`; KeyError or ValueError for a record that is none."""
+    """Inverse of `meta_to_record`. Raises KeyError or ValueError for a malformed record."""
     return Card(
         allocation=str(record["a"]),
         epoch=int(record["e"]),
@@ -116,28 +113,28 @@ def card_of(record: dict[str, Any]) -> Card:
         grace_ms=int(record["g"]),
         on_disconnect=str(record["d"]),
         digest=str(record["h"]),
-        run_ms_max=int(record.get("m", 0)),
+        active_deadline_ms=int(record.get("m", 0)),
     )
 
 
 def identity_bytes(card: Card, boot_id: str, processes: dict[str, Any]) -> bytes:
-    """What is written on an attempt's cgroup; `processes`: pid, ticks, init, init_ticks, t, user and net."""
+    """Encode the identity stored on an attempt's cgroup. `processes` has pid, ticks, init, init_ticks, t, user, net."""
     return json.dumps({"v": IDENTITY_VERSION, "boot": boot_id, **attempts.card_fields(card), **processes}).encode()
 
 
 class Verdict(Enum):
-    """Who has the number of a process that was recorded."""
+    """What a recorded PID refers to now."""
 
     GONE = "gone"
     WAITS = "waits"
-    """It stands before its exec: the program never ran."""
+    """Our process, but still before exec: the workload never ran."""
     OURS = "ours"
 
 
 def judged(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
-    """Whether it is the process that started at `ticks`; one that lives must be in its group, too.
+    """Check whether `stat` is the process that started at `ticks` and, if it is alive, is still in its cgroup.
 
-    `stat` was read after its pidfd was opened, so what is concluded is true of the pidfd's process.
+    Read `stat` after opening the pidfd, so that the result applies to the pidfd's process.
     """
     if stat is None or stat.start_ticks != ticks:
         return Verdict.GONE
@@ -147,7 +144,7 @@ def judged(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -
 
 
 def recover(backend: Backend, records: list[Record], kernel: Kernel) -> Recall:
-    """Everything that is to be known at the start, the lease that was kept included."""
+    """Recover all state at startup, including the saved lease."""
     boot_id = kernel.boot_id()
     return recall(backend, records, boot_id, fence.decode(backend.kept_lease(), boot_id), kernel)
 
@@ -155,7 +152,7 @@ def recover(backend: Backend, records: list[Record], kernel: Kernel) -> Recall:
 def recall(
     backend: Backend, records: list[Record], boot_id: str, lease: Lease = NO_LEASE, kernel: Kernel = LINUX
 ) -> Recall:
-    """Put journal and cgroup tree together."""
+    """Merge the journal with the cgroup tree."""
     journal = _replayed(records)
     survivors: list[Survivor] = []
     found: dict[Key, Found] = {}
@@ -182,7 +179,7 @@ def recall(
 
 
 def without_forgotten(records: list[Record]) -> list[Record]:
-    """The journal of one boot without attempts that are forgotten; which epochs may not start stays in it."""
+    """Drop forgotten attempts from a single boot's journal, keeping their epoch fences."""
     journal = _replayed(records)
     kept = [record for record in records if (record.get("a"), record.get("e")) in journal.attempts]
     return [{"k": "boot", "b": journal.boot}, *_fences(journal), *kept]
@@ -201,7 +198,7 @@ def _fences(journal: _Journal) -> list[Record]:
 
 
 def _identity(backend: Backend, name: str, boot_id: str) -> dict[str, Any] | None:
-    """A group's identity, if it is whole, of this boot, and of this name."""
+    """Return a cgroup's identity, or None unless it is well-formed, from this boot, and matches the cgroup's name."""
     try:
         identity = json.loads(backend.identity(name) or b"")
         card = card_of(identity)
@@ -239,7 +236,7 @@ def _from_tree(
 
 
 def _opened(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) -> tuple[int, Verdict]:
-    """A pidfd of the process that was recorded, -1 unless it is ours; opened first, judged then."""
+    """Open a pidfd, then verify that it is the recorded process. The pidfd is -1 unless the verdict is OURS."""
     if not pid:
         return -1, Verdict.GONE
     try:
@@ -254,14 +251,14 @@ def _opened(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) 
 
 
 def _from_journal(attempt: _Remembered, boot_id: str) -> Survivor:
-    """An attempt without a cgroup."""
+    """Recover an attempt that has no cgroup."""
     if attempt.exited is not None:
         return _recorded(attempt.card, attempt.exited)
     if attempt.boot != boot_id:
         status, reason = Status(None, None, REBOOTED), ""
     elif attempt.started_pid:
         status, reason = Status(None, None, UNSEEN), ""
-    else:  # the cgroup is made before the fork, and removed only after the exit is durable
+    else:  # never forked: the cgroup exists from before the fork until the exit is durable
         status, reason = Status(None, None, NOT_STARTED), "start-failed"
     return Survivor(attempt.card, attempt.started_pid, 0, status, 0, reason)
 

@@ -1,9 +1,3 @@
-"""One attempt: what the core remembers of it, and how that is told.
-
-Owns: the states, the record clients see, why an attempt ended.  Must not know: how states change
-(`agents.sandboxer.core`).
-"""
-
 from __future__ import annotations
 
 from dataclasses import dataclass, field
@@ -18,7 +12,7 @@ SIGKILL: Final = 9
 
 
 class State(Enum):
-    """Life of an attempt; the figure is in `agents.sandboxer.core`."""
+    """Lifecycle state of an attempt. See the diagram in the module docstring."""
 
     PENDING = terms.STARTING
     SPAWNED = "spawned"
@@ -33,40 +27,40 @@ _SHOWN: Final = {State.SPAWNED: terms.STARTING, State.DRAINING: terms.STOPPING}
 
 @dataclass(slots=True)
 class Attempt:
-    """One attempt and where it stands."""
+    """Mutable state of one attempt."""
 
     card: Card
     state: State
     spec: Spec | None = None
     intent: int = 0
-    """Journal sequence of its intent."""
+    """Journal sequence of its intent record."""
     floor_before: int = 0
     pid: int = 0
     unix_ms: int = 0
     sequence: int = 0
     adopted: bool = False
     stopped_for: str = ""
-    """Why we end it (`terms`), the first reason; empty = we do not."""
+    """The first reason for stopping it (STOPPED, LEASE or TIMEOUT), or ""."""
     killed: bool = False
-    """We sent SIGKILL."""
+    """Whether SIGKILL was sent."""
     deadline_ns: int | None = None
-    """When to kill it, or to kill it again."""
+    """When to send or repeat SIGKILL."""
     over_ns: int | None = None
-    """When it will have run for as long as it may; None = it has no bound, or was ended for that."""
+    """When its active deadline expires. None if it has none, or if that was already handled."""
     status: ev.Status | None = None
     failure: str = ""
     reason: str = ""
     oom_kills: int = 0
     exit_record: int = 0
-    """Journal sequence of its exit."""
+    """Journal sequence of its exit record."""
     released: bool = False
     forgotten: bool = False
-    """Nobody needs it; it goes when its exit is durable."""
+    """Whether to drop it as soon as its exit is durable."""
     waiting: list[ev.Caller] = field(default_factory=list)
 
 
 def record_of(attempt: Attempt) -> dict[str, Any]:
-    """An attempt as clients see it."""
+    """Return the record that clients see for an attempt."""
     card = attempt.card
     return {
         "allocation": card.allocation,
@@ -85,13 +79,13 @@ def record_of(attempt: Attempt) -> dict[str, Any]:
 
 
 def conclude(attempt: Attempt) -> str:
-    """Why it ended, by the node's own evidence; the values of `scheduler.model.ExitReason`."""
+    """Determine why an attempt ended, as an `ExitReason` value."""
     status = attempt.status
     if attempt.failure:
         return "start-failed"
     by_itself = status is not None and status.known and not attempt.stopped_for
     if attempt.oom_kills and (by_itself or (status is not None and status.signal == SIGKILL)):
-        return "oom"  # also where the program ended by itself before the rest of it could be killed
+        return "oom"  # even if the main process exited before the whole cgroup could be killed
     if attempt.stopped_for:
         return attempt.stopped_for
     if status is None or not status.known:
@@ -100,15 +94,15 @@ def conclude(attempt: Attempt) -> str:
 
 
 def exit_fields(attempt: Attempt) -> dict[str, Any]:
-    """How an attempt ended, in the fields of `scheduler.model.Exit`."""
+    """Describe an attempt's exit, using the fields of the scheduler's `Exit`."""
     status = attempt.status or ev.Status(None, None)
     failed = attempt.reason == "start-failed"
     detail = attempt.failure or status.detail
     notes = []
     if attempt.reason == terms.TIMEOUT:
-        notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.card.run_ms_max // 1000}")
+        notes.append(f"ran longer than its activeDeadlineSeconds of {attempt.card.active_deadline_ms // 1000}")
     if attempt.oom_kills and attempt.reason != "oom":
-        notes.append(f"the kernel killed {attempt.oom_kills} of its processes for memory")
+        notes.append(f"the OOM killer killed {attempt.oom_kills} of its processes")
     detail = "; ".join(filter(None, (detail, *(note for note in notes if note not in detail))))
     return {
         "code": None if failed else status.code,
@@ -120,7 +114,7 @@ def exit_fields(attempt: Attempt) -> dict[str, Any]:
 
 
 def card_fields(card: Card) -> dict[str, Any]:
-    """A card in the journal's short names."""
+    """Encode attempt metadata with the journal's one-letter keys."""
     return {
         "a": card.allocation,
         "e": card.epoch,
@@ -129,5 +123,5 @@ def card_fields(card: Card) -> dict[str, Any]:
         "g": card.grace_ms,
         "d": card.on_disconnect,
         "h": card.digest,
-        "m": card.run_ms_max,
+        "m": card.active_deadline_ms,
     }

@@ -1,12 +1,3 @@
-"""Between fork and exec: what a workload's init and main process do to themselves, and in which order.
-
-Owns: that order: cgroups, namespaces, network, descriptors, user, privileges.
-Must not know: how they were forked (`process`), clients, journals, which cgroup backend made the descriptors.
-
-The main process reports by a close-on-exec pipe: a failure with its step, or `EXEC_MARK` and then, once exec succeeded,
-the end.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -25,38 +16,38 @@ from agents.sandboxer import capabilities, init_image, linux, namespaces, networ
 from agents.sandboxer.meeting import GO, Meeting
 
 EXEC_MARK: Final = b"."
-"""Written just before exec: an empty pipe means that the process died earlier."""
+"""Written to the report pipe just before exec. An empty pipe means that the process died earlier."""
 REPORT_BYTES_MAX: Final = 4096
 REPARENT_CHECK_S: Final = 0.0002
 FAILED_STATUS: Final = 127
 OOM_SCORE_MIN: Final = 1
-"""Of a workload: the node's own processes have 0."""
+"""Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
 WAITING_NAME: Final = "skerry-waits"
-"""Name of a main process before its exec; a new sandboxer knows by it that the program never ran."""
+"""Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
 STANDARD: Final = (0, 1, 2)
 SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 ANYBODY_EXECUTES: Final = 0o111
 NOT_ROOT_HERE: Final = (
-    "; a workload is root inside, but an unprivileged user on this machine's files:"
-    " its program, and every directory on the way to it, must be open to everybody"
+    "; a workload is root in its sandbox, but an unprivileged user on the host:"
+    " the executable and all its parent directories must be accessible to all users"
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Means:
-    """What this machine lets us confine workloads with."""
+    """The isolation features that work on this machine."""
 
     namespaces: bool
     user_namespace: bool = False
-    """Whether the namespaces need one around them."""
+    """Whether the sandboxer is rootless, and needs a user namespace in order to create the others."""
     capabilities: bool = False
-    """Whether all of them can be given up."""
+    """Whether all capabilities can be dropped."""
     filter: seccomp.Filter | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Everything a child needs, worked out before the fork."""
+    """Everything that a workload's processes need between fork and exec."""
 
     command: tuple[str, ...]
     env: dict[str, str]
@@ -69,49 +60,49 @@ class Plan:
     hostname: str = ""
     own_network: bool = False
     wiring: network_link.Wiring | None = None
-    """How its own network is connected; None: not at all."""
+    """Its connection to the bridge, or None for loopback only."""
     memory_booked_bytes: int = 0
-    """What it asked for; 0 = nobody said."""
+    """Its memory request, or 0 if it has none."""
     address_space_bytes: int = 0
-    """RLIMIT_AS where no cgroup bounds memory; 0 = none."""
+    """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
     user: int = 0
-    """Who it is outside its user namespace; 0 = it has none."""
+    """Its host UID, or 0 if it has no user namespace."""
     hidden: str = ""
-    """The node's directory, of which it sees `directory` alone; with `user`."""
+    """The agent's data directory, masked except for `directory`. Used only with `uid`."""
     claim: int = -1
-    """Descriptor that its init keeps open; with `user`."""
+    """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What a sandboxer keeps ready for its children."""
+    """Resources that the sandboxer prepares once and shares with all its children."""
 
     means: Means
     null: int
     image: int
-    """Of the init."""
+    """File descriptor of the init binary."""
     files: tuple[int, int]
-    """RLIMIT_NOFILE of workloads; the sandboxer's own is raised."""
+    """RLIMIT_NOFILE for workloads. The sandboxer raises its own."""
 
 
 def become_init(ready: Ready, plan: Plan, parent: int, helper: int, meeting: Meeting) -> NoReturn:
-    """Be process 1 of a workload; `helper`: a process that forked us and ends, or -1."""
+    """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
     try:
         _close_all_but(ready.null, ready.image, plan.claim, meeting.as_init())
         if plan.user:
             user_namespace.make(meeting)
             os.set_inheritable(plan.claim, True)
-        if plan.die_with_parent:  # after a change of user, which would undo it
+        if plan.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
             _die_with(parent, helper)
         os.setsid()
         os.chdir("/")
         for fd in STANDARD:
             os.dup2(ready.null, fd, inheritable=True)
         _default_signals()
-        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # orphans of the namespace reap themselves
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps orphans in the namespace
         if ready.means.capabilities:
             capabilities.drop_all()
-        linux.prctl(linux.PR_SET_DUMPABLE, 0)  # as the image is: the program may be running before it
+        linux.prctl(linux.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
         if meeting.hear() == GO:
             init_image.run(ready.image, plan.claim)
     finally:
@@ -119,7 +110,10 @@ def become_init(ready: Ready, plan: Plan, parent: int, helper: int, meeting: Mee
 
 
 def become_main(ready: Ready, plan: Plan, parent: int, gate: int, report: int, meeting: Meeting | None) -> NoReturn:
-    """Be a workload's main process, and once the gate opens its program; no `meeting`: there is no init."""
+    """Set up the sandbox, wait for `gate`, then exec the workload. `sync` is None if there is no init.
+
+    Failures are written to `report`, a close-on-exec pipe. On success it carries only `EXEC_MARK`.
+    """
     course = _Course(plan.command[0])
     try:
         if meeting is None:
@@ -147,7 +141,7 @@ def become_main(ready: Ready, plan: Plan, parent: int, gate: int, report: int, m
         if meeting is not None and plan.user:
             course.step = "entering its user namespace"
             user_namespace.enter(meeting, plan.user)
-        course.step = "giving up its privileges"
+        course.step = "dropping privileges"
         _give_up(ready.means)
         if os.read(gate, 1) != b"g":
             os._exit(FAILED_STATUS)
@@ -165,21 +159,21 @@ def become_main(ready: Ready, plan: Plan, parent: int, gate: int, report: int, m
 
 @dataclass(slots=True)
 class _Course:
-    """How far a main process has come."""
+    """The current setup step of a main process, for error messages."""
 
     program: str
     step: str = "preparing"
     covered: str = ""
-    """What of the machine's files was hidden."""
+    """The host directory that was masked, if any."""
 
     def failure(self, error: BaseException) -> str:
-        """What to report."""
+        """Format `error` with the step that failed and a hint."""
         reason = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
         hint = self._hint(error) if isinstance(error, OSError) and self.step.startswith("executing") else ""
         return f"{self.step}: {reason}{hint}"
 
     def _hint(self, error: OSError) -> str:
-        """What the kernel's few words do not say about a program that it would not run."""
+        """Explain the likely cause of an exec failure."""
         try:
             mode = os.stat(self.program).st_mode
         except OSError:
@@ -190,23 +184,23 @@ class _Course:
         if mode and not mode & ANYBODY_EXECUTES:
             return "; the file is not executable (chmod +x)"
         if mode and isinstance(error, FileNotFoundError):
-            return "; the file is there, but not the interpreter or loader that it names"
+            return "; the file exists, but its interpreter or loader does not"
         if error.errno == errno.ENOEXEC:
-            return "; it is neither a program for this machine nor a script that begins with #!"
+            return "; it is neither a binary for this architecture nor a script that begins with #!"
         return NOT_ROOT_HERE if self.covered and (isinstance(error, PermissionError) or hidden) else ""
 
 
 def _leave(plan: Plan, course: _Course) -> None:
-    """Leave the node's namespaces, for a network as planned and a directory of its own."""
-    course.step = "reaching the node's network"
+    """Unshare the host's namespaces, set up the network and mask the data directory."""
+    course.step = "opening netlink on the host"
     outside = network_link.Link() if plan.wiring else None
-    course.step = "making its namespaces"
+    course.step = "creating its namespaces"
     namespaces.enter(plan.hostname, network=plan.own_network)
     course.step = "setting up its network"
     if plan.own_network:
         network_link.furnish(plan.wiring, outside)
     if plan.user:
-        course.step = "covering the node's directory"
+        course.step = "masking the data directory"
         course.covered = namespaces.cover(plan.hidden, plan.directory)
 
 
@@ -218,17 +212,17 @@ def _limit(ready: Ready, plan: Plan) -> None:
 
 
 def _rank(booked_bytes: int) -> None:
-    """Where the machine's memory runs out, whoever is furthest above what was booked for it goes first.
+    """Set ``oom_score_adj`` so that the workload furthest above its memory request is killed first.
 
-    The kernel ends the process with the highest sum of what it uses and its score, both in thousandths of all memory.
+    The OOM killer picks the highest sum of usage and adjustment, both in thousandths of total memory.
     """
     score = max(OOM_SCORE_MIN, 1000 - 1000 * booked_bytes // linux.memory_bytes())
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
-        file.write(str(score))  # where it is forbidden, size alone decides
+        file.write(str(score))  # if this is not permitted, usage alone decides
 
 
 def _give_up(means: Means) -> None:
-    """Capabilities, new privileges, and the system calls that nobody needs."""
+    """Drop capabilities, set no_new_privs and install the seccomp filter."""
     if means.capabilities:
         capabilities.drop_all()
     linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
@@ -237,10 +231,10 @@ def _give_up(means: Means) -> None:
 
 
 def _die_with(parent: int, helper: int) -> None:
-    """Be killed when the sandboxer dies; exit now if it already has.
+    """Arrange to be killed when the sandboxer dies, and exit now if it already has.
 
-    getppid() says 0 across a PID namespace; the host's /proc, still mounted here, knows.  A helper's child
-    first waits until it is the sandboxer's: the signal comes at the death of whoever is the parent.
+    getppid() returns 0 across a PID namespace, so the parent is read from the host's /proc. A child of the fork helper
+    first waits to be reparented, because PDEATHSIG fires when the *current* parent dies.
     """
     while (stat := linux.process_stat("self")) is not None and stat.parent == helper:
         time.sleep(REPARENT_CHECK_S)
@@ -251,7 +245,7 @@ def _die_with(parent: int, helper: int) -> None:
 
 
 def _default_signals() -> None:
-    """Undo what Python and the sandboxer changed; exec would hand ignored signals on."""
+    """Reset signal handlers and the signal mask. Ignored and blocked signals would survive exec."""
     for number in SIGNALS:
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_DFL)
@@ -259,7 +253,7 @@ def _default_signals() -> None:
 
 
 def _close_all_but(*kept: int) -> None:
-    """Close every descriptor but these and the standard ones: an init that waits must not hold a socket or a gate."""
+    """Close all file descriptors except stdio and `kept`, so that init holds no sockets or pipes open."""
     last = STANDARD[-1]
     for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
         os.closerange(last + 1, fd)

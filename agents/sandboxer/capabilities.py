@@ -1,8 +1,3 @@
-"""Giving up capabilities for good.
-
-Owns: all five sets of a process.  Must not know: what runs without them.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -12,13 +7,13 @@ from agents.sandboxer import linux
 _CAPBSET_READ, _CAPBSET_DROP, _SET_SECUREBITS, _CAP_AMBIENT = 23, 24, 28, 47
 _AMBIENT_CLEAR_ALL: Final = 4
 _ROOT_IS_NOTHING: Final = 0b10_1111
-"""SECBIT_NOROOT and NO_SETUID_FIXUP, both locked, KEEP_CAPS locked off: user id 0 gains nothing by exec, for good."""
+"""Set and lock SECBIT_NOROOT and NO_SETUID_FIXUP, and lock KEEP_CAPS off. UID 0 then gains nothing from exec."""
 SET_PCAP: Final = 8
 _HIGHEST: Final = 63
 
 
 def drop_bounding() -> None:
-    """Empty the bounding and ambient sets, and bind root; needs CAP_SETPCAP, without it there is nothing to do."""
+    """Clear the bounding and ambient sets and lock the securebits. Does nothing without CAP_SETPCAP."""
     if not linux.effective_capabilities() >> SET_PCAP & 1:
         return
     for number in range(_HIGHEST + 1):
@@ -30,11 +25,11 @@ def drop_bounding() -> None:
 
 
 def drop_all() -> None:
-    """Empty every set.  Raises OSError."""
+    """Permanently clear all five capability sets. Raises OSError."""
     drop_bounding()
     linux.empty_capabilities()
 
 
 def works() -> str:
-    """Try it in a child; "" or why capabilities cannot be given up."""
+    """Try dropping capabilities in a child process. Return an error message, or "" on success."""
     return linux.tried(drop_all)

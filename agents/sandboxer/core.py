@@ -1,25 +1,21 @@
-"""What the sandboxer decides, and nothing it does.
+"""The sandboxer's state machine: attempt lifecycle, fencing and graceful stops. Does no I/O.
 
-Owns: the life of every attempt, fencing by epochs and by the lease, idempotence of starts, stop with
-grace then kill, why an attempt ended, and the order of journal and deed.
-Must not know: processes, cgroups, sockets, files, clocks (times come in as numbers).
+::
 
     PENDING ──journal durable──> SPAWNED ──exec──> RUNNING ──stop──> STOPPING
        │ stop / journal failed      │ failed           │ main exits      │ main exits,
        v                            v                  v                 v grace over: kill
-    EXITED <────────────── group empty ───────────── DRAINING <──────────┘
+    EXITED <────────────── cgroup empty ──────────── DRAINING <──────────┘
        └─forget─> gone
 
-Rules, each with what it protects:
-
-1. A start needs an epoch above the allocation's floor; accepting it raises the floor, so does a
-   stop: an attempt runs at most once here, and never after its stop (fencing, DESIGN.md §6).
-2. Nothing is spawned before its intent is durable; stops and fences never wait for the disk.
-3. An exit is announced only when no process of the attempt is left, since capacity is freed by it;
-   its cgroup is removed only when the exit is durable, so that a crash in between loses no status.
-4. An unknown status stays unknown; no code is ever invented.
-5. A `stop` workload is let through to its program only under the lease it was asked for, and is ended
-   from that lease's deadline on, by SIGTERM, and SIGKILL at deadline + grace, whoever else is alive.
+1. A start needs an epoch above the allocation's *floor*. Starts and stops both raise the floor, so an attempt runs at
+   most once, and never after its stop.
+2. Nothing is spawned until its intent record is durable. Stops and fences never wait for the disk.
+3. An exit is announced only when all of the attempt's processes are gone, because the scheduler then frees its
+   capacity. The cgroup is removed only once the exit is durable, so a crash cannot lose the status.
+4. An unknown exit status is reported as unknown, never guessed.
+5. An ``on_disconnect: stop`` workload starts only under the lease it was requested for. It gets SIGTERM at the lease
+   deadline and SIGKILL one grace period later, even if the agent is dead.
 """
 
 from __future__ import annotations
@@ -35,17 +31,17 @@ from agents.sandboxer.spec import STOP, Card, Key
 MS_NS: Final = 1_000_000
 KILL_REPEAT_NS: Final = 1_000 * MS_NS
 EXITED_MAX: Final = 4096
-"""Exited records kept for an agent that forgets none; the oldest go first."""
+"""Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
 
 
 class Core:
-    """All attempts of a node.  `step` takes one event and returns the effects, in order."""
+    """State of all attempts on a node. `step` consumes one event and returns the effects to execute, in order."""
 
     def __init__(self, memory: ev.Memory, now_ns: int) -> None:
         self._floors = dict(memory.floors)
         self._attempts: dict[Key, Attempt] = {}
         self._past: dict[Key, Attempt] = {}
-        """Exited and released: kept apart, so that a step's cost does not grow with them."""
+        """Exited attempts whose cgroups are released. Kept separately so that `step` does not scan them."""
         self._sequence = 0
         self._journal_sequence = 0
         self._durable = 0
@@ -54,7 +50,7 @@ class Core:
         self._finished = False
         self._lease = memory.lease
         self._lease_over = True
-        """The end of `_lease` is past and was acted upon."""
+        """Whether the expiry of `_lease` has already been handled."""
         self._born = [effect for survivor in memory.survivors for effect in self._restore(survivor, now_ns)]
         self._born += self._begin_lease(now_ns)
 
@@ -62,16 +58,16 @@ class Core:
 
     @property
     def sequence(self) -> int:
-        """Sequence of the last announcement."""
+        """Sequence number of the last announced change."""
         return self._sequence
 
     def birth_effects(self) -> list[ev.Effect]:
-        """Effects of what was found at the start; carry them out once, before any event."""
+        """Return the effects of recovery. Execute them once, before the first event."""
         born, self._born = self._born, []
         return born
 
     def next_deadline_ns(self) -> int | None:
-        """When to send the next `Tick`; None = no deadline."""
+        """Return when the next `Tick` is due, or None."""
         deadlines = [a.deadline_ns for a in self._attempts.values() if a.deadline_ns is not None]
         deadlines += [a.over_ns for a in self._attempts.values() if a.over_ns is not None]
         if not self._lease_over:
@@ -80,25 +76,25 @@ class Core:
 
     @property
     def lease(self) -> Lease:
-        """The node's lease, as far as it is known here."""
+        """The node's current lease."""
         return self._lease
 
     def records(self) -> list[dict[str, Any]]:
-        """Every attempt, as clients see it (without the paths, which are not the core's)."""
+        """Return the client record of every attempt. The runtime adds the cgroup and output paths."""
         return [record_of(attempt) for attempt in (*self._past.values(), *self._attempts.values())]
 
     def live(self) -> list[Key]:
-        """Attempts that have or may have processes."""
+        """Return the attempts that have not exited."""
         return [key for key, a in self._attempts.items() if a.state is not State.EXITED]
 
     def floor(self, allocation: str) -> int:
-        """Highest epoch of `allocation` that must not start (again)."""
+        """Return the highest fenced epoch of `allocation`. Only higher epochs may start."""
         return self._floors.get(allocation, 0)
 
     # -- stepping ---------------------------------------------------------------------------------
 
     def step(self, event: ev.Event, now_ns: int) -> list[ev.Effect]:
-        """Take one event; `now_ns` on a clock that never goes back."""
+        """Apply one event and return its effects. `now_ns` must be monotonic."""
         match event:
             case ev.StartAsked():
                 effects = self._start(event, now_ns)
@@ -173,7 +169,7 @@ class Core:
 
     def _start_again(self, event: ev.StartAsked, known: Attempt) -> list[ev.Effect]:
         if known.card.digest != event.spec.card.digest:
-            message = f"{known.card.allocation} epoch {known.card.epoch} was asked for with another specification"
+            message = f"{known.card.allocation} epoch {known.card.epoch} was already started with a different spec"
             return [ev.Refuse(event.caller, terms.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
         if known.state in (State.PENDING, State.SPAWNED):
             known.waiting.append(event.caller)
@@ -183,17 +179,17 @@ class Core:
     def _refusal(self, event: ev.StartAsked, now_ns: int) -> ev.Refuse | None:
         card, caller = event.spec.card, event.caller
         if self._shutdown is not None:
-            return ev.Refuse(caller, terms.SHUTTING_DOWN, "the sandboxer is ending", "connect again", True)
+            return ev.Refuse(caller, terms.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
         floor = self.floor(card.allocation)
         if card.epoch <= floor:
-            message = f"epoch {card.epoch} of {card.allocation} is fenced: {floor} was seen"
-            return ev.Refuse(caller, terms.STALE_EPOCH, message, "ask for the current desired state", False)
+            message = f"epoch {card.epoch} of {card.allocation} is fenced by epoch {floor}"
+            return ev.Refuse(caller, terms.STALE_EPOCH, message, "fetch the current desired state", False)
         if any(a.card.allocation == card.allocation and a.state is not State.EXITED for a in self._attempts.values()):
             message = f"an older attempt of {card.allocation} still runs"
             return ev.Refuse(caller, terms.EPOCH_BUSY, message, "stop it, and start after its exit", True)
         if not fence.may_run(self._lease, card.on_disconnect, event.registration, now_ns):
-            message = f"{card.allocation} starts only under a lease of registration {event.registration}"
-            return ev.Refuse(caller, terms.NO_LEASE, message, "ask again once the lease is confirmed", True)
+            message = f"{card.allocation} needs a valid lease for registration {event.registration}"
+            return ev.Refuse(caller, terms.NO_LEASE, message, "retry once the lease is confirmed", True)
         if self._journal_error:
             message = f"the journal cannot be written: {self._journal_error}"
             return ev.Refuse(caller, terms.JOURNAL_FAILED, message, "free or repair the node's disk", True)
@@ -253,7 +249,7 @@ class Core:
         return effects
 
     def _fence(self, allocation: str, epoch: int) -> list[ev.Effect]:
-        """Raise the floor, also the one that comes back if a pending start is refused after all."""
+        """Raise the floor, including the floor that is restored if a pending start is rolled back."""
         raised = epoch > self.floor(allocation)
         if raised:
             self._floors[allocation] = epoch
@@ -300,17 +296,17 @@ class Core:
         return effects
 
     def _time_out(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
-        """It ran for as long as it may: end it, unless it is ending already."""
+        """Stop an attempt that exceeded its active deadline, unless it is already stopping."""
         attempt.over_ns = None
         if attempt.stopped_for or attempt.killed or attempt.state in (State.DRAINING, State.EXITED):
             return []
-        told = ev.TimedOut(record_of(attempt), attempt.card.run_ms_max)
+        told = ev.TimedOut(record_of(attempt), attempt.card.active_deadline_ms)
         return [told, *self._order_stop(attempt, attempt.card.grace_ms, now_ns, terms.TIMEOUT)]
 
     # -- the lease --------------------------------------------------------------------------------
 
     def _renew(self, event: ev.RenewAsked, now_ns: int) -> list[ev.Effect]:
-        """A late renewal does not undo an end that was due: what had to stop by then stops."""
+        """Apply a renewal. Expiry is handled first, so a late renewal cannot save workloads that were due to stop."""
         effects = self._lease_runs_out(now_ns)
         renewed = self._lease.renewed(event.deadline_ns, event.registration)
         if renewed != self._lease:
@@ -320,12 +316,12 @@ class Core:
         return [*effects, ev.Reply(event.caller, {})]
 
     def _begin_lease(self, now_ns: int) -> list[ev.Effect]:
-        """What was found again ends at the deadline that was kept, or now if none was."""
+        """Arm the recovered lease. If it is missing or expired, adopted ``stop`` workloads are stopped now."""
         self._lease_over = False
         return self._lease_runs_out(now_ns)
 
     def _lease_runs_out(self, now_ns: int) -> list[ev.Effect]:
-        """At the deadline: end every `stop` workload, cancel every start of one."""
+        """If the lease just expired, stop every ``on_disconnect: stop`` attempt, including pending ones."""
         if self._lease_over or self._lease.lasts(now_ns):
             return []
         self._lease_over = True
@@ -354,7 +350,7 @@ class Core:
         effects: list[ev.Effect] = [self._announce("oom", attempt)] if first else []
         if attempt.state is State.DRAINING:
             return effects
-        # The kernel chose one process; the workload ends as a whole, as memory.oom.group does on v2.
+        # The OOM killer chose one process. Kill the whole workload, as memory.oom.group does on cgroup v2.
         return effects + self._kill(attempt, now_ns)
 
     def _main_exited(self, attempt: Attempt, status: ev.Status, now_ns: int) -> list[ev.Effect]:
@@ -363,7 +359,7 @@ class Core:
         return self._drain(attempt, now_ns)
 
     def _drain(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
-        """The main process is gone: so is the rest, soon."""
+        """Kill the remaining processes after the main process exited or failed to start."""
         if attempt.state is State.DRAINING:
             return []
         attempt.state = State.DRAINING
@@ -448,7 +444,7 @@ class Core:
         self._finished = True
         return [ev.Finish(True, tuple(self._shutdown))]
 
-    # -- small --------------------------------------------------------------------------------------
+    # -- helpers ----------------------------------------------------------------------------------
 
     def _restore(self, survivor: ev.Survivor, now_ns: int) -> list[ev.Effect]:
         card = survivor.card
@@ -459,7 +455,7 @@ class Core:
         self._floors[card.allocation] = max(self.floor(card.allocation), card.epoch)
         if survivor.status is None:
             effects: list[ev.Effect] = [self._announce("adopted", attempt)]
-            if survivor.stopped_for:  # a stop that its sandboxer did not live to finish
+            if survivor.stopped_for:  # resume a stop that the previous sandboxer began
                 effects += self._order_stop(attempt, card.grace_ms, now_ns, survivor.stopped_for)
             return effects
         attempt.stopped_for = survivor.stopped_for
@@ -486,5 +482,5 @@ class Core:
 
 
 def _over_ns(card: Card, began_ns: int) -> int | None:
-    """When an attempt that began then will have run for as long as it may."""
-    return began_ns + card.run_ms_max * MS_NS if card.run_ms_max else None
+    """Return when an attempt started at `started_ns` exceeds its active deadline, or None if it has none."""
+    return began_ns + card.active_deadline_ms * MS_NS if card.active_deadline_ms else None

@@ -1,7 +1,4 @@
-"""The words between the sandboxer's decisions and its deeds: events in, effects out.
-
-Owns: their shapes.  Must not know: who makes or carries them out.
-"""
+"""Inputs (events) and outputs (effects) of the sandboxer's state machine, and its state names and error codes."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from agents.sandboxer.spec import Card, Key, Spec
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How a main process ended: a code, a signal, or unknown (both None)."""
+    """Exit status of a main process. It is unknown if both `code` and `signal` are None."""
 
     code: int | None
     signal: int | None
@@ -22,13 +19,13 @@ class Status:
 
     @property
     def known(self) -> bool:
-        """Whether the kernel told."""
+        """Whether the exit code or signal is known."""
         return self.code is not None or self.signal is not None
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who asked, to address the answer."""
+    """The client and request ID that a reply goes to."""
 
     client: int
     request: int
@@ -39,17 +36,17 @@ class Caller:
 
 @dataclass(frozen=True, slots=True)
 class StartAsked:
-    """A client asks for a start."""
+    """A client requested a start."""
 
     caller: Caller
     spec: Spec
     registration: int = 0
-    """The lease that a `stop` workload is to start under."""
+    """The node registration whose lease an ``on_disconnect: stop`` workload needs."""
 
 
 @dataclass(frozen=True, slots=True)
 class RenewAsked:
-    """The node's lease was confirmed."""
+    """A client delivered a renewed node lease."""
 
     caller: Caller
     deadline_ns: int
@@ -58,18 +55,18 @@ class RenewAsked:
 
 @dataclass(frozen=True, slots=True)
 class StopAsked:
-    """A client fences an allocation up to an epoch and stops what runs of it."""
+    """A client requested that an allocation be fenced and stopped, up to `epoch`."""
 
     caller: Caller
     allocation: str
     epoch: int
     grace_ms: int | None
-    """None = each workload's own."""
+    """None means the workload's own grace period."""
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetAsked:
-    """A client needs an exited record no more."""
+    """A client no longer needs an exited attempt's record and output."""
 
     caller: Caller
     allocation: str
@@ -78,7 +75,7 @@ class ForgetAsked:
 
 @dataclass(frozen=True, slots=True)
 class ShutdownAsked:
-    """End; `caller` is None for SIGTERM."""
+    """Shutdown was requested. `caller` is None for a signal."""
 
     caller: Caller | None
     stop_workloads: bool
@@ -93,7 +90,7 @@ class Journaled:
 
 @dataclass(frozen=True, slots=True)
 class JournalFailed:
-    """Records cannot be made durable; starts are refused until `JournalRecovered`."""
+    """The journal is unwritable. Starts are rejected until `JournalRecovered`."""
 
     why: str
 
@@ -105,7 +102,7 @@ class JournalRecovered:
 
 @dataclass(frozen=True, slots=True)
 class Spawned:
-    """The processes exist and are recorded on their cgroup; exec is not confirmed yet."""
+    """The processes are forked and recorded on their cgroup, but exec is not confirmed yet."""
 
     key: Key
     pid: int
@@ -114,14 +111,14 @@ class Spawned:
 
 @dataclass(frozen=True, slots=True)
 class Executed:
-    """The program runs."""
+    """The main process called exec successfully."""
 
     key: Key
 
 
 @dataclass(frozen=True, slots=True)
 class StartFailed:
-    """No program runs: cgroup, fork or exec failed."""
+    """Sandbox setup, fork or exec failed."""
 
     key: Key
     why: str
@@ -129,14 +126,14 @@ class StartFailed:
 
 @dataclass(frozen=True, slots=True)
 class StartBarred:
-    """No program runs: the lease ran out just before exec."""
+    """The lease expired just before exec, so the workload never ran."""
 
     key: Key
 
 
 @dataclass(frozen=True, slots=True)
 class MainExited:
-    """The main process ended.  `oom_kills` counts the kernel's kills in the cgroup."""
+    """The main process exited. `oom_kills` is the cgroup's OOM kill count."""
 
     key: Key
     status: Status
@@ -145,7 +142,7 @@ class MainExited:
 
 @dataclass(frozen=True, slots=True)
 class OomSeen:
-    """The kernel killed in this cgroup for memory."""
+    """The OOM killer killed a process in the attempt's cgroup."""
 
     key: Key
     oom_kills: int
@@ -188,7 +185,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Journal:
-    """Append `record` to the journal; answered by `Journaled`."""
+    """Append `record` to the journal. Results in `Journaled`."""
 
     sequence: int
     record: dict[str, Any]
@@ -196,28 +193,28 @@ class Journal:
 
 @dataclass(frozen=True, slots=True)
 class Spawn:
-    """Make the cgroup and the processes; answered by `Spawned` or `StartFailed`."""
+    """Create the cgroup and fork the processes. Results in `Spawned`, `StartFailed` or `StartFenced`."""
 
     spec: Spec
 
 
 @dataclass(frozen=True, slots=True)
 class Terminate:
-    """SIGTERM to the main process."""
+    """Send SIGTERM to the main process."""
 
     key: Key
 
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """SIGKILL to every process of the attempt; answered by `MainExited` and `GroupEmpty`."""
+    """Send SIGKILL to every process of the attempt. Results in `MainExited` and `CgroupEmpty`."""
 
     key: Key
 
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Remove the attempt's cgroups: it has no process, and its exit is durable."""
+    """Remove the attempt's cgroups, which are empty, now that its exit is durable."""
 
     key: Key
 
@@ -231,7 +228,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """Answer a caller."""
+    """Send a success response."""
 
     caller: Caller
     fields: dict[str, Any]
@@ -239,7 +236,7 @@ class Reply:
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Refuse a caller."""
+    """Send an error response."""
 
     caller: Caller
     code: str
@@ -250,7 +247,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """Tell clients and trace.  `kind`: started | stopping | oom | exited | adopted."""
+    """Publish a state change to clients and the trace. `kind` is started, stopping, oom, exited or adopted."""
 
     kind: str
     sequence: int
@@ -259,7 +256,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Fenced:
-    """Tell the trace: this attempt is being ended for want of a lease."""
+    """Trace that an attempt is being stopped because the lease expired."""
 
     record: dict[str, Any]
     deadline_ns: int
@@ -267,15 +264,15 @@ class Fenced:
 
 @dataclass(frozen=True, slots=True)
 class TimedOut:
-    """Tell the trace: this attempt is being ended, having run for as long as it may."""
+    """Trace that an attempt is being stopped because it exceeded its active deadline."""
 
     record: dict[str, Any]
-    run_ms_max: int
+    active_deadline_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseOver:
-    """Tell the trace: the lease ran out, and how many attempts it ends."""
+    """Trace that the lease expired, and how many attempts that stops."""
 
     deadline_ns: int
     fenced: int
@@ -283,14 +280,14 @@ class LeaseOver:
 
 @dataclass(frozen=True, slots=True)
 class KeepLease:
-    """Write the lease on the node's cgroup, for the next sandboxer."""
+    """Save the lease on the node's cgroup, for the next sandboxer."""
 
     lease: Lease
 
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Nothing is left to do: leave; `clean` removes the tree, the socket and the lock."""
+    """Exit the sandboxer. With `clean`, first remove the cgroup tree and network, and release the UID block."""
 
     clean: bool
     callers: tuple[Caller, ...]
@@ -314,12 +311,12 @@ Effect = (
 )
 
 
-# -- what a new sandboxer starts from -------------------------------------------------------------
+# -- recovered state --------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """An attempt found again: running (`status` None), or ended (`status`, maybe unknown)."""
+    """An attempt found during recovery. It is still running if `status` is None."""
 
     card: Card
     pid: int
@@ -327,21 +324,20 @@ class Survivor:
     status: Status | None
     oom_kills: int
     reason: str = ""
-    """A reason found in the journal; "" = to be concluded."""
+    """The exit reason, or "" if it must still be determined."""
     recorded: bool = False
-    """Its exit is in the journal already."""
+    """Whether its exit is already in the journal."""
     stopped_for: str = ""
-    """Why it was being ended, by the journal; empty = it was not."""
+    """The journaled reason for a stop in progress, or ""."""
     began_ns: int = 0
-    """When its main process began, on the clock of `Core.step`."""
+    """When its main process started, on the clock of `SandboxCore.step`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """What journal and cgroup tree remember."""
+    """State recovered from the journal and the cgroup tree."""
 
     floors: dict[str, int]
-    """allocation → highest epoch that must not start (again)."""
+    """Allocation -> highest fenced epoch."""
     survivors: tuple[Survivor, ...]
     lease: Lease = NO_LEASE
-    """What is known of the node's lease."""

@@ -1,16 +1,3 @@
-"""The smallest init: a program that waits for ever.
-
-Owns: its machine code, and running it.  Must not know: what lives in its namespace.
-
-A forked Python that waits would keep copies of the sandboxer's memory alive, one per workload.
-This image is one page: it calls ppoll(NULL, 0, NULL, NULL) in a loop.  Orphans reap themselves,
-since the process ignored SIGCHLD before exec and exec keeps that.
-
-The init stays in the node's mount namespace, and its workload sees it as /proc/1.  So it must be closed to its own
-user: nobody may read the image, which makes the kernel treat whoever runs it as not dumpable (execve(2), ptrace(2)),
-and ``/proc/1/root``, a way to the node's writable /proc/sys and cgroups, belongs to who may trace it.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -34,7 +21,12 @@ EXECUTE_ONLY: Final = 0o111
 
 
 def elf(machine: str) -> bytes | None:
-    """A static ELF executable for `machine`, or None for one we have no code for."""
+    """Build the init binary for `machine`, or return None for an unsupported architecture.
+
+    It is a one-page static ELF that calls ppoll in a loop. A forked Python process would instead keep a copy of the
+    sandboxer's memory alive for every workload. Orphans are reaped automatically, because init ignores SIGCHLD and exec
+    preserves that.
+    """
     code = _CODE.get(machine)
     if code is None:
         return None
@@ -48,7 +40,11 @@ def elf(machine: str) -> bytes | None:
 
 
 def memory_file() -> int:
-    """Descriptor of the image in memory; -1 where it cannot be had."""
+    """Return a memfd that holds the init binary, or -1 if that is not possible.
+
+    The file is execute-only, which makes init non-dumpable (execve(2), ptrace(2)). Init stays in the host's mount
+    namespace, so a workload could otherwise reach the host's /proc/sys and cgroups through ``/proc/1/root``.
+    """
     image = elf(platform.machine())
     if image is None:
         return -1
@@ -66,7 +62,7 @@ def memory_file() -> int:
 
 
 def run(image: int, keep: int = -1) -> NoReturn:
-    """Become the image; without one wait here, with every descriptor closed but `keep`."""
+    """Exec the init binary. If that fails, close every file descriptor except `keep` and sleep forever."""
     if image >= 0:
         with contextlib.suppress(OSError):
             os.execve(image, ["skerry-init"], {})  # noqa: S606 - our own code

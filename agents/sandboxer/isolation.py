@@ -1,7 +1,4 @@
-"""What holds workloads apart on this machine, found by trying each part, and said in words.
-
-Owns: the level and its reasons; nothing that is missing is left unsaid.  Must not know: how any part works.
-"""
+"""Probe which isolation features work on this machine, and describe the resulting isolation level."""
 
 from __future__ import annotations
 
@@ -21,20 +18,20 @@ SYS_ADMIN: Final = 21
 
 @dataclass(frozen=True, slots=True)
 class Isolation:
-    """What can be had here.  `level` is `DEGRADED` if anything that confines a workload is missing."""
+    """The probe results. `level` is `DEGRADED` if any isolation feature is missing, and `reason` lists them."""
 
     backend: Backend
     means: Means
     no_bridge: str
-    """Why workloads cannot have a bridge network; empty if they can."""
+    """Why bridge networking is unavailable, or "" if it works."""
     level: str
     why: str
     users: users.Users | None
-    """Of workloads with a user namespace; None: they have none, or an ordinary user's."""
+    """None if workloads get no user namespace, or if the sandboxer is rootless."""
 
 
 def find(cgroups: str, tree: str, directory: str, numbers: str = "") -> Isolation:
-    """Try everything.  `numbers`: the users that workloads may be (`users.parse_range`), or `users.OFF`."""
+    """Probe every feature. `uid_range` is ``FIRST:COUNT``, ``off``, or "" for the default range."""
     backend, lacking = detect.choose(cgroups, tree, directory)
     ordinary = not linux.effective_capabilities() >> SYS_ADMIN & 1
     no_namespaces = namespaces.work(user_namespace=ordinary)
@@ -46,15 +43,15 @@ def find(cgroups: str, tree: str, directory: str, numbers: str = "") -> Isolatio
     if no_namespaces:
         why.append(f"no namespaces ({no_namespaces}): workloads see each other's processes and the node's network")
     if no_users:
-        why.append(f"no user namespace ({no_users}): workloads are user 0 on this machine's files")
+        why.append(f"no user namespace ({no_users}): workloads access host files as UID 0")
     if no_drop:
-        why.append(f"capabilities stay ({no_drop})")
+        why.append(f"cannot drop capabilities ({no_drop})")
     if no_filter:
         why.append(f"no system call filter ({no_filter})")
     no_bridge = _no_bridge(ordinary, no_namespaces)
     level = DEGRADED if why else FULL.format(backend.kind, network.HOST if no_bridge else network.BRIDGE)
     if no_bridge:
-        why.append(f"no bridge network ({no_bridge}): jobs that name no network share the node's")
+        why.append(f"no bridge network ({no_bridge}): jobs use the host network by default")
     means = Means(
         namespaces=not no_namespaces,
         user_namespace=ordinary and not no_namespaces,
@@ -65,9 +62,9 @@ def find(cgroups: str, tree: str, directory: str, numbers: str = "") -> Isolatio
 
 
 def _users(numbers: str, tree: str, directory: str, no_namespaces: str) -> tuple[users.Users | None, str]:
-    """The users of root's workloads, or why they cannot have any."""
+    """Claim a UID block and probe user namespaces. Return (allocator, "") or (None, error message)."""
     if no_namespaces:
-        return None, "it comes after the others"
+        return None, "it requires the other namespaces"
     if numbers == users.OFF:
         return None, "turned off by configuration"
     try:
@@ -82,5 +79,5 @@ def _users(numbers: str, tree: str, directory: str, no_namespaces: str) -> tuple
 
 def _no_bridge(ordinary: bool, no_namespaces: str) -> str:
     if ordinary:
-        return f"user id {os.geteuid()} may not connect networks"
+        return f"UID {os.geteuid()} may not create network interfaces"
     return no_namespaces or network.bridge_works()

@@ -1,13 +1,12 @@
-"""The sandboxer's memory on disk: its end of the child that writes it.
+"""The sandboxer's write-ahead journal: file format, writer process and client.
 
-Owns: sending records and trace lines to the child, hearing of durability and failure, starting it
-anew.  Must not know: what the records mean, or how they lie in the file.
+The file has one checksummed JSON record per line. A torn last line is ignored. Other corrupt lines are counted and
+skipped.
 
-The sandboxer sends records over a socket and goes on; the child writes what waits as one batch,
-syncs, and answers with the last durable sequence.  Trace lines take the same way without a sync.
-When the sandboxer dies the child writes what it was sent, then ends.  When the child fails, the
-sandboxer hears why, and starts another; what was not acknowledged is sent again (records are
-idempotent).
+The sandboxer never blocks on the disk. `Journal` sends records to a child process, `JournalWriter`, which appends a
+batch, syncs it and acknowledges the last durable sequence. Trace lines take the same path without a sync. A failed
+writer is restarted, and unacknowledged records are resent, which is safe because they are idempotent. If the sandboxer
+dies, the writer flushes what it received and exits.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ RESTART_S: Final = 0.5
 
 
 class Journal:
-    """The sandboxer's end.  Callbacks tell of durability, failure and recovery."""
+    """Send records to the writer process. Callbacks report durability, failure and recovery."""
 
     def __init__(
         self,
@@ -55,24 +54,24 @@ class Journal:
 
     @property
     def pid(self) -> int:
-        """The child's; 0 while there is none."""
+        """PID of the writer process, or 0 if it is not running."""
         return self._pid
 
     def append(self, sequence: int, record: Record) -> None:
-        """Have a record made durable; `sequence` rises by one each."""
+        """Queue a record to be made durable. `sequence` must increase by one per record."""
         self._unsent.append((sequence, b"%s%d %s" % (RECORD, sequence, line_of(record))))
         if len(self._unacknowledged) + len(self._unsent) > WAITING_MAX and not self._broken:
-            self._fail(f"{WAITING_MAX} records wait for the disk")
+            self._fail(f"{WAITING_MAX} records are waiting to be written")
         self._send()
 
     def trace(self, line: bytes) -> None:
-        """Have a trace line written; dropped when very many wait."""
+        """Queue a trace line. It is dropped if the queue is full."""
         if len(self._trace_lines) < TRACE_WAITING_MAX:
             self._trace_lines.append(TRACE + line)
             self._send()
 
     def open(self) -> None:
-        """Start the child."""
+        """Fork the writer process."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._pid = os.fork()
         if self._pid == 0:
@@ -87,7 +86,7 @@ class Journal:
         self._send()
 
     def close(self) -> None:
-        """Write everything, end the child, wait for it."""
+        """Flush all queued records and wait for the writer to exit."""
         self._closing = True
         if self._sock is not None:
             self._sock.setblocking(True)
@@ -107,12 +106,12 @@ class Journal:
         except BlockingIOError:
             self._loop.add_writer(self._sock.fileno(), self._send)
         except OSError:
-            return  # the reader hears of its end
+            return  # `_readable` will see the disconnect
         else:
             self._loop.remove_writer(self._sock.fileno())
 
     def _send_all(self) -> None:
-        assert self._sock is not None, "only with a child"
+        assert self._sock is not None, "the writer must be running"
         while self._unsent:
             self._sock.send(self._unsent[0][1], socket.MSG_NOSIGNAL)
             self._unacknowledged.append(self._unsent.popleft())
@@ -122,7 +121,7 @@ class Journal:
 
     def _readable(self) -> None:
         try:
-            while self._sock is not None:  # what a message brings about may close it
+            while self._sock is not None:  # a callback may close the socket
                 message = self._sock.recv(MESSAGE_BYTES_MAX)
                 if not message:
                     break
@@ -153,13 +152,13 @@ class Journal:
             self._on_failed(why)
 
     def _child_ended(self) -> None:
-        assert self._sock is not None, "only with a child"
+        assert self._sock is not None, "the writer must be running"
         self._loop.remove(self._sock.fileno())
         self._sock.close()
         self._sock = None
         self._reap()
         if not self._closing:
-            self._fail("the journal's process ended")
+            self._fail("the journal writer exited")
             self._loop.call_later(RESTART_S, self.open)
 
     def _reap(self) -> None:

@@ -1,11 +1,3 @@
-"""The journal's file: one checksummed JSON record a line.
-
-Owns: its form, reading it at the start, replacing it.  Must not know: what records mean.
-
-A torn last line is what a crash leaves, and is ignored.  Damage elsewhere is counted, and the file
-can be kept aside; every intact record is still used.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -28,21 +20,21 @@ class JournalError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """What a journal file holds."""
+    """The parsed contents of a journal file."""
 
     records: list[Record]
     damaged: int
-    """Lines that are not intact, the torn last one left out."""
+    """Number of corrupt lines, not counting a torn last line."""
 
 
 def line_of(record: Record) -> bytes:
-    """A record as a line: CRC-32 in hexadecimal, a space, JSON."""
+    """Encode a record as one line: its CRC-32 in hex, a space, and the JSON."""
     body = json.dumps(record, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(body), body)
 
 
 def parse(data: bytes) -> Contents:
-    """Read a journal's bytes."""
+    """Parse the contents of a journal file."""
     records: list[Record] = []
     damaged = 0
     lines = data.split(b"\n")
@@ -56,7 +48,7 @@ def parse(data: bytes) -> Contents:
 
 
 def torn_bytes(tail: bytes) -> int:
-    """Bytes of a last line that was not written to its end, to be cut before anything is appended."""
+    """Return the length of an incomplete last line, which must be truncated before appending."""
     return len(tail) - (tail.rfind(b"\n") + 1)
 
 
@@ -72,16 +64,16 @@ def _record_of(line: bytes) -> Record | None:
 
 
 def read(path: str) -> Contents:
-    """Read the journal at `path`, waiting for a former child that still writes it; empty if there is none.
+    """Read the journal at `path`, after any previous writer has exited. A missing file is empty.
 
     Raises:
-        JournalError: it cannot be read, or is still locked after `LOCK_WAIT_S`.
+        JournalError: The file is unreadable, or still locked after `LOCK_WAIT_S`.
     """
     try:
         while True:
             with open(path, "r+b") as file:
                 lock(file.fileno(), path)
-                if os.path.samestat(os.fstat(file.fileno()), os.stat(path)):  # else it was replaced while we waited
+                if os.path.samestat(os.fstat(file.fileno()), os.stat(path)):  # otherwise it was replaced meanwhile
                     return parse(file.read())
     except FileNotFoundError:
         return Contents([], 0)
@@ -90,7 +82,7 @@ def read(path: str) -> Contents:
 
 
 def rewrite(path: str, records: list[Record], *, keep_damaged: bool) -> None:
-    """Replace the journal by `records`, atomically and durably; OSError leaves the old one."""
+    """Replace the journal with `records`, as `replace` does. `keep_corrupt` saves the old file as ``.damaged``."""
     if keep_damaged:
         with contextlib.suppress(FileExistsError):
             os.link(path, f"{path}.damaged")
@@ -98,10 +90,10 @@ def rewrite(path: str, records: list[Record], *, keep_damaged: bool) -> None:
 
 
 def replace(path: str, records: list[Record]) -> int:
-    """Put a file of `records` in the journal's place, atomically and durably; OSError leaves the old one.
+    """Replace the journal with `records`, atomically and durably. On OSError, the old file remains.
 
     Returns:
-        The new file, locked, to append to.
+        The new file's descriptor, locked and open for appending.
     """
     aside = f"{path}.new"
     fd = os.open(aside, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
@@ -131,7 +123,7 @@ def write_all(fd: int, data: bytes) -> None:
 
 
 def lock(fd: int, path: str) -> None:
-    """Take the file, waiting up to `LOCK_WAIT_S`; a process's lock.  Raises JournalError."""
+    """Take a POSIX lock on the file, waiting up to `LOCK_WAIT_S`. Raises JournalError."""
     deadline = time.monotonic() + LOCK_WAIT_S
     while True:
         try:

@@ -1,9 +1,3 @@
-"""The child that writes the journal and the trace.
-
-Owns: appending, syncing, acknowledging, and having the journal compacted when it has grown.
-Must not know: what is written.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -24,11 +18,11 @@ FAILED: Final = b"F"
 MESSAGE_BYTES_MAX: Final = 128 << 10
 BATCH_MAX: Final = 512
 COMPACT_BYTES: Final = 1 << 20
-"""A journal above this is compacted, and again when it has grown fourfold."""
+"""The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
 
 
 class Writer:
-    """The child: appends and syncs, nothing else."""
+    """The child process that appends to, syncs and compacts the journal, and writes the trace."""
 
     def __init__(self, sock: socket.socket, path: str, trace_path: str | None) -> None:
         self._sock = sock
@@ -37,7 +31,7 @@ class Writer:
         self._compact_above = COMPACT_BYTES
 
     def run(self) -> NoReturn:
-        """Write until the sandboxer is gone; never returns."""
+        """Write until the sandboxer disconnects, then exit the process."""
         status = 1
         try:
             self._settle()
@@ -50,7 +44,7 @@ class Writer:
             os._exit(status)
 
     def _settle(self) -> None:
-        """Outlive the signals meant for the sandboxer; hold none of its descriptors."""
+        """Ignore signals aimed at the sandboxer, and close the file descriptors inherited from it."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
         signal.set_wakeup_fd(-1)
@@ -79,7 +73,7 @@ class Writer:
             poll.poll()
             lines, traced, last, ended = self._batch()
             if traced and trace >= 0:
-                with contextlib.suppress(OSError):  # a full disk costs the trace, not the workloads
+                with contextlib.suppress(OSError):  # a failed trace write must not affect workloads
                     os.write(trace, b"".join(traced))
             if lines:
                 write_all(journal, b"".join(lines))
@@ -92,7 +86,7 @@ class Writer:
                 journal = self._compacted(journal)
 
     def _compacted(self, journal: int) -> int:
-        """The journal without what is forgotten, or the old one where there is no room for another."""
+        """Compact the journal and return its new fd. Return the old fd if that fails, as on a full disk."""
         contents = journal_file.parse(os.pread(journal, os.fstat(journal).st_size, 0))
         with contextlib.suppress(OSError):
             new = journal_file.replace(self._path, adoption.without_forgotten(contents.records))

@@ -1,8 +1,3 @@
-"""Launching one attempt: its group, its output, its processes, in the order that a crash allows.
-
-Owns: that order (group with identity, fork, process ids recorded, go).  Must not know: the core.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -21,7 +16,10 @@ if TYPE_CHECKING:
 
 
 class Launcher:
-    """Launches attempts of one node.  `environment`: variables every workload gets."""
+    """Launch attempts in a crash-safe order: create the cgroup, fork, record the PIDs, then allow exec.
+
+    `environment` holds the variables that every workload gets.
+    """
 
     def __init__(
         self,
@@ -45,9 +43,9 @@ class Launcher:
         self._boot_id = kernel.boot_id()
 
     def launch(self, spec: Spec, name: str, may_run: Callable[[], bool]) -> Child:
-        """Make group and processes, record them, and let the program run; OSError, and nothing left, if not.
+        """Launch one attempt. On OSError, its cgroup, network and processes are removed.
 
-        `may_run` is asked last of all; LeaseOver (an OSError) when it says no.
+        `may_run` is checked just before exec. If it returns False, LeaseExpiredError (an OSError) is raised.
         """
         limits = Limits(spec.cpu_millicores, spec.memory_bytes, spec.pids, spec.cpu_booked_millicores)
         self._backend.create(name, limits, adoption.identity_bytes(spec.card, self._boot_id, {}))
@@ -109,18 +107,18 @@ class Launcher:
         )
 
     def adopt(self, name: str, user: int) -> None:
-        """Attempt `name` is kept, or still runs, as `user` (0 = has none of its own)."""
+        """Reserve the UID of an attempt from an earlier sandboxer. 0 means that it has none."""
         if self._users is not None and user:
             self._users.adopt(name, user)
 
     def discard(self, name: str) -> None:
-        """Remove what is kept of an attempt, whose user is free then."""
+        """Delete an attempt's files and free its UID."""
         self._outputs.discard(name)
         if self._users is not None:
             self._users.free(name)
 
     def _record(self, card: Card, name: str, child: Child, connection: Connection, user: int) -> None:
-        """Write the processes' identities on the cgroup, before the program may run."""
+        """Record the PIDs and start times on the cgroup, so that a later sandboxer can adopt them."""
         processes: dict[str, Any] = {"t": self._kernel.wall_ms()}
         if user:
             processes["user"] = user

@@ -1,8 +1,4 @@
-"""System calls that Python 3.11 has no function for, and readings from /proc.
-
-Owns: ctypes, constants of the kernel's interface, identities of processes.
-Must not know: workloads, cgroups, journals.
-"""
+"""Wrappers for Linux system calls that Python 3.11 lacks, for capabilities, and for process data in /proc."""
 
 from __future__ import annotations
 
@@ -45,7 +41,7 @@ TRIED_BYTES_MAX: Final = 4096
 FALLOC_FL_KEEP_SIZE: Final = 0x1
 FALLOC_FL_PUNCH_HOLE: Final = 0x2
 TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
-"""One of `ProcessStat.start_ticks`, which count on CLOCK_BOOTTIME."""
+"""Length of one unit of `ProcessStat.start_ticks`, which counts on CLOCK_BOOTTIME."""
 PIDFD_INFO_EXIT: Final = 1 << 3
 _PIDFD_INFO_BYTES: Final = 64
 _PIDFD_GET_INFO: Final = (3 << 30) | (_PIDFD_INFO_BYTES << 16) | (0xFF << 8) | 11
@@ -65,19 +61,19 @@ def prctl(option: int, value: int, more: int = 0) -> None:
 
 
 def prctl_value(option: int, value: int) -> int:
-    """prctl(2) whose answer is a number; negative where it is refused."""
+    """Call prctl(2) and return its result, which is negative on failure."""
     zero = ctypes.c_ulong(0)
     answer: int = _libc.prctl(option, ctypes.c_ulong(value), zero, zero, zero)
     return answer
 
 
 def memory_bytes() -> int:
-    """Memory of this machine."""
+    """Return the machine's physical memory."""
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def set_name(name: str) -> None:
-    """Name this process as `ps` shows it (15 bytes)."""
+    """Set the process name shown by ``ps``, truncated to 15 bytes."""
     _check(_libc.prctl(PR_SET_NAME, ctypes.c_char_p(name.encode()[:15]), 0, 0, 0), "prctl PR_SET_NAME")
 
 
@@ -116,7 +112,7 @@ def mount_read_only(target: str) -> None:
 
 
 def effective_capabilities() -> int:
-    """This process's effective capabilities, one bit each; raises OSError."""
+    """Return this process's effective capabilities as a bit mask. Raises OSError."""
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
     data = (ctypes.c_uint32 * 6)()
     _check(_libc.capget(header, data), "capget")
@@ -124,13 +120,13 @@ def effective_capabilities() -> int:
 
 
 def empty_capabilities() -> None:
-    """Leave this process no capability, permitted, effective or inheritable; raises OSError."""
+    """Clear the permitted, effective and inheritable capability sets. Raises OSError."""
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
     _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
 
 
 def tried(action: Callable[[], object]) -> str:
-    """Do something in a child of this process that ends at once; "" or why it failed."""
+    """Run `action` in a throwaway child process. Return an error message, or "" on success."""
     read, write = os.pipe2(os.O_CLOEXEC)
     child = os.fork()
     if child == 0:
@@ -149,13 +145,13 @@ def tried(action: Callable[[], object]) -> str:
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:
-    """Free the blocks of a range; its size stays.  Raises OSError (EOPNOTSUPP on some file systems)."""
+    """Deallocate a byte range, keeping the file size. Raises OSError (EOPNOTSUPP on some file systems)."""
     flags = FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
     _check(_libc.fallocate(fd, flags, ctypes.c_int64(offset), ctypes.c_int64(length)), "fallocate")
 
 
 def lock(fd: int, wait_s: float) -> bool:
-    """Hold a file for this process, without its children; False if another one still does after `wait_s`."""
+    """Take a POSIX file lock, which children do not inherit. Return False if it is still held after `wait_s`."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
@@ -169,9 +165,9 @@ def lock(fd: int, wait_s: float) -> bool:
 
 
 def exit_status_of_pidfd(pidfd: int) -> int | None:
-    """Wait status of a process that has been reaped, told to any holder of a pidfd (Linux ≥ 6.15).
+    """Return a reaped process's wait status through PIDFD_INFO_EXIT (Linux ≥ 6.15).
 
-    None: not reaped yet, or the kernel cannot tell.
+    Return None if it has not been reaped yet, or if the kernel is too old.
     """
     buffer = bytearray(_PIDFD_INFO_BYTES)
     struct.pack_into("<Q", buffer, 0, PIDFD_INFO_EXIT)
@@ -192,18 +188,18 @@ class ProcessStat:
 
     pid: int
     name: str
-    """Of the program, 15 bytes; also of a zombie."""
+    """The ``comm`` field: at most 15 bytes, and still readable for a zombie."""
     state: str
     parent: int
     session: int
     start_ticks: int
-    """Clock ticks since boot; with the boot id and the pid an identity."""
+    """Start time in clock ticks since boot. With the boot ID and PID, it identifies a process uniquely."""
     wait_status: int
-    """Of a zombie, visible to who may trace it; else 0."""
+    """Wait status of a zombie, if the reader has ptrace access. Otherwise 0."""
 
     @property
     def zombie(self) -> bool:
-        """Ended, not reaped."""
+        """Whether the process has exited but has not been reaped."""
         return self.state in "ZX"
 
 
@@ -228,11 +224,11 @@ def process_stat(pid: int | str) -> ProcessStat | None:
 
 
 def sees_less(pid: int) -> bool:
-    """Whether a process lives in a PID namespace below ours, as workloads do, or is gone."""
+    """Return whether `pid` is in another PID namespace, as workloads are, or no longer exists."""
     try:
         return os.stat(f"/proc/{pid}/ns/pid").st_ino != os.stat("/proc/self/ns/pid").st_ino
     except PermissionError:
-        return False  # more privileged than we are: no workload of ours
+        return False  # more privileged than the sandboxer, so not one of its workloads
     except OSError:
         return True
 

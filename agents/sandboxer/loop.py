@@ -1,7 +1,4 @@
-"""The sandboxer's event loop: one thread, epoll and timers.
-
-Owns: waiting.  Must not know: what it waits for.
-"""
+"""A minimal single-threaded event loop on epoll, which spares the sandboxer the memory cost of asyncio."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ Callback = Callable[[], None]
 
 
 class Loop:
-    """Calls back when a descriptor is ready or a time has come."""
+    """Run callbacks when file descriptors become ready or timers expire."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -26,7 +23,7 @@ class Loop:
 
     @staticmethod
     def now_ns() -> int:
-        """CLOCK_BOOTTIME in nanoseconds: it counts suspended time too."""
+        """Return CLOCK_BOOTTIME in nanoseconds. It includes time spent suspended."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
     def add_reader(self, fd: int, callback: Callback) -> None:
@@ -45,7 +42,7 @@ class Loop:
             self._register(fd)
 
     def remove(self, fd: int) -> None:
-        """Stop watching `fd`; before closing it."""
+        """Stop watching `fd`. Call this before closing it."""
         if self._readers.pop(fd, None) or self._writers.pop(fd, None):
             self._writers.pop(fd, None)
             self._epoll.unregister(fd)
@@ -62,12 +59,12 @@ class Loop:
         self.call_at(self.now_ns() + int(delay_s * 1e9), callback)
 
     def call_at(self, time_ns: int, callback: Callback) -> None:
-        """Call back once at a time of `now_ns`."""
+        """Call back once at `time_ns`, on the clock of `now_ns`."""
         self._timer_count += 1
         heapq.heappush(self._timers, (time_ns, self._timer_count, callback))
 
     def stop(self) -> None:
-        """Return from `run` after the present callback."""
+        """Make `run` return."""
         self._running = False
 
     def run(self) -> None:

@@ -1,10 +1,10 @@
-"""What a workload sees: its own processes, hostname, IPC, mounts and, if it asks, network.
+"""Create a workload's Linux namespaces and mounts, and probe whether they work on this machine.
 
-Owns: entering the namespaces, the mounts inside, the user namespace of an ordinary user's workloads, and trying
-whether all of it works here.  Must not know: networks beyond an empty one, cgroups, what runs.
+When the sandboxer is root, the user namespace is entered *last* and owns none of the other namespaces. Even a process
+that regained all capabilities in it could not mount anything or change its network. Init creates it. The main process,
+still privileged, writes the UID map and then joins it.
 
-Root needs no user namespace to make the others; its workloads get one afterwards (`user_namespace`).  An ordinary user
-gets one first, in which only that user exists.
+A rootless sandboxer instead enters a user namespace *first*, mapping only its own UID, in order to create the others.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 from agents.sandboxer import linux
 
 _KERNEL_FILES: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
-"""Below /proc: root without any capability may still write them, since it owns them."""
+"""Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
 HOSTNAME_BYTES_MAX: Final = 63
 _PRIVATE_FLAGS: Final = linux.MS_NOSUID | linux.MS_NODEV | linux.MS_NOEXEC
 SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - a mount point
@@ -25,12 +25,12 @@ MESSAGE_QUEUES: Final = "/dev/mqueue"
 
 
 def hostname_of(allocation: str) -> str:
-    """The hostname of a workload: ``ticker-0`` for ``default/ticker.0``."""
+    """Return a workload's hostname: ``ticker-0`` for ``default/ticker.0``."""
     return allocation.rpartition("/")[2].replace(".", "-")[-HOSTNAME_BYTES_MAX:]
 
 
 def enter_user(user: int, group: int) -> None:
-    """Become all-powerful over nothing: a user namespace with `user` and `group` alone.  Raises OSError."""
+    """Enter a new user namespace that maps only `uid` and `gid`, each to itself. Raises OSError."""
     linux.unshare(linux.CLONE_NEWUSER)
     write("/proc/self/setgroups", "deny")
     write("/proc/self/uid_map", f"{user} {user} 1")
@@ -38,16 +38,16 @@ def enter_user(user: int, group: int) -> None:
 
 
 def enter(hostname: str, *, network: bool) -> None:
-    """Leave the host's mounts, hostname, IPC and, with `network`, its network, which starts empty.
+    """Unshare the mount, UTS, IPC and optionally network namespaces, and set up the mounts. Raises OSError.
 
-    Called in a process of the PID namespace whose /proc is to be shown.  Raises OSError.
+    Call this from inside the PID namespace that the new /proc should show.
     """
     own_network = linux.CLONE_NEWNET if network else 0
     linux.unshare(linux.CLONE_NEWNS | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC | own_network)
     linux.sethostname(hostname)
     linux.mount("none", "/", None, linux.MS_REC | linux.MS_PRIVATE)
     linux.mount("proc", "/proc", "proc", _PRIVATE_FLAGS)
-    if network:  # without capabilities it could not listen on 80
+    if network:  # allow binding ports below 1024 without capabilities
         with contextlib.suppress(OSError):
             write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
     for name in _KERNEL_FILES:
@@ -56,7 +56,7 @@ def enter(hostname: str, *, network: bool) -> None:
             linux.mount(path, path, None, linux.MS_BIND | linux.MS_REC)
             linux.mount_read_only(path)
     if os.path.ismount("/sys"):
-        linux.mount_read_only("/sys")  # its own limits among them
+        linux.mount_read_only("/sys")  # this includes the workload's own cgroup limits
     if os.path.isdir(SHARED_MEMORY):
         linux.mount("shm", SHARED_MEMORY, "tmpfs", _PRIVATE_FLAGS, "mode=1777")
     if os.path.isdir(MESSAGE_QUEUES):
@@ -64,13 +64,13 @@ def enter(hostname: str, *, network: bool) -> None:
 
 
 def cover(directory: str, own: str) -> str:
-    """Hide `directory` but for `own`, a directory below it, which keeps its path.  Raises OSError.
+    """Hide `directory` under a tmpfs, keeping only its descendant `keep` at the same path. Raises OSError.
 
-    Called after `enter`.  The way to `own` is made open to everybody: where a directory around `directory` is
-    not, that one is covered instead, of which a user without privileges could not have seen anything.
+    Call this after `enter`. If an ancestor of `directory` is not world-searchable, that ancestor is masked instead, so
+    that an unprivileged user can reach `keep`. That user could not have seen its contents anyway.
 
     Returns:
-        What was covered.
+        The directory that was masked.
     """
     covered = closed_to_others(directory)
     kept = os.open(own, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -82,7 +82,7 @@ def cover(directory: str, own: str) -> str:
 
 
 def closed_to_others(directory: str) -> str:
-    """The first directory on the way to `directory` that not everybody may search, or else itself."""
+    """Return the outermost ancestor of `directory` that is not world-searchable, or else `directory`."""
     way = [directory]
     while os.path.dirname(way[-1]) not in (way[-1], "/"):
         way.append(os.path.dirname(way[-1]))
@@ -90,7 +90,7 @@ def closed_to_others(directory: str) -> str:
 
 
 def work(*, user_namespace: bool) -> str:
-    """Try them all in children of this process; "" or why they cannot be had."""
+    """Try creating the namespaces in a child process. Return an error message, or "" on success."""
     return linux.tried(lambda: _try(user_namespace))
 
 
@@ -102,12 +102,12 @@ def _try(user_namespace: bool) -> None:
     failed = linux.tried(lambda: enter("probe", network=True))
     if failed:
         raise OSError(failed)
-    if not user_namespace:  # there a helper makes them, and need not come back
+    if not user_namespace:  # in rootless mode a helper unshares, and never switches back
         linux.setns(before, linux.CLONE_NEWPID)
 
 
 def write(path: str, text: str) -> None:
-    """Write a file of the kernel's at once; raises OSError."""
+    """Write a kernel file with a single write call. Raises OSError."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(fd, text.encode())

@@ -1,14 +1,10 @@
-"""The networks of a node's workloads: the node's own, none, or a bridge.
+"""Workload networking (host, none or bridge): the bridge, address allocation and a small netlink client.
 
-Owns: the bridge, its subnet, who has which address, cleaning up.  Must not know: netlink's messages
-(`network_link`), how bytes of published ports travel (`network_publish`), what runs.
+A bridged workload gets an address in the node's subnet. It is reachable directly from its node, and from elsewhere
+through its published ports. There is no NAT and no default route, so connections beyond the subnet fail immediately.
 
-A workload on the bridge has an address of the node's subnet.  It is reached from its own node, and from
-everywhere through the ports it publishes.  Nothing is translated and no packet filter is touched; it has no route
-beyond the subnet, so what would not be answered fails at once.
-
-The kernel keeps the truth: a network goes with its last process, and takes both ends of its connection along.  The
-bridge bears an alias that names its node; with another's alias it stays as it is.  (With none its maker died.)
+The kernel removes a veth pair together with its network namespace. The bridge's alias names the node that owns it, and
+a bridge with another node's alias is never touched. A bridge without an alias was left by a crash.
 """
 
 from __future__ import annotations
@@ -29,13 +25,13 @@ from agents.sandboxer.network_publish import Publisher
 HOST, NONE, BRIDGE = "host", "none", "bridge"
 POOL: Final = IPv4Network("10.192.0.0/10")
 SUBNET_PREFIX: Final = 22
-"""About a thousand workloads a node, four thousand nodes on one machine."""
+"""Allows about 1,000 workloads per node and 4,000 nodes per machine."""
 GATEWAY: Final = 1
 FIRST: Final = 2
 
 
 class NoNetwork(OSError):
-    """A workload cannot have the network it asks for."""
+    """The requested network mode is unavailable."""
 
     def __init__(self, why: str) -> None:
         super().__init__(errno.EADDRNOTAVAIL, why)
@@ -43,7 +39,7 @@ class NoNetwork(OSError):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The network of one attempt."""
+    """One attempt's network. `own_namespace` is False for host networking."""
 
     own: bool
     wiring: Wiring | None = None
@@ -51,23 +47,26 @@ class Connection:
 
     @property
     def address(self) -> str:
-        """Its own address; empty unless it is on the bridge."""
+        """The workload's bridge address, or ""."""
         return "" if self.wiring is None else self.wiring.address
 
     @property
     def environment(self) -> dict[str, str]:
-        """What the workload is told."""
+        """Environment variables that give the workload its address and gateway."""
         if self.wiring is None:
             return {}
         return {"SKERRY_ADDRESS": self.wiring.address, "SKERRY_GATEWAY": self.wiring.gateway}
 
     def record(self) -> dict[str, Any]:
-        """What the next sandboxer must know of it."""
+        """Return the data that a later sandboxer needs to adopt this network."""
         return {"ip": self.address, "ports": [list(pair) for pair in self.ports]}
 
 
 class Network:
-    """All of one node's.  `lacking`: why there can be no bridge here; `namespaces`: whether `none` can be had."""
+    """Manage a node's bridge, addresses and published ports.
+
+    `bridge_error` says why bridge mode is unavailable, if it is. `namespaces` is whether network namespaces work.
+    """
 
     def __init__(
         self, cluster: str, node: str, subnet: str, publisher: Publisher, *, namespaces: bool, lacking: str
@@ -77,7 +76,7 @@ class Network:
         try:
             self._asked = IPv4Network(subnet, strict=False) if subnet else None
         except ValueError as error:
-            raise NoNetwork(f"{subnet} is no subnet for a bridge") from error
+            raise NoNetwork(f"{subnet} is not a valid bridge subnet") from error
         self._publisher = publisher
         self._namespaces = namespaces
         self._lacking = lacking
@@ -88,11 +87,11 @@ class Network:
 
     @property
     def helper_pid(self) -> int:
-        """Process that serves published ports; 0 = there is none."""
+        """PID of the port forwarder, or 0 if it is not running."""
         return self._publisher.pid
 
     def connect(self, name: str, asked: str, ports: tuple[tuple[int, int], ...]) -> Connection:
-        """A network for attempt `name`, its ports taken; NoNetwork or another OSError if it cannot be had."""
+        """Allocate a network and publish ports for attempt `name`. Raises NetworkUnavailable or another OSError."""
         kind = asked or (HOST if self._lacking else BRIDGE)
         if kind == HOST:
             return Connection(own=False)
@@ -111,12 +110,12 @@ class Network:
         return Connection(True, Wiring(self._bridge, interface, address, subnet.prefixlen, str(subnet[GATEWAY])), ports)
 
     def disconnect(self, name: str) -> None:
-        """Its ports and its address are free again; unknown is fine."""
+        """Release the address and ports of attempt `name`, if it has any."""
         if self._places.pop(name, None) is not None:
             self._publisher.withdraw(name)
 
     def adopt(self, name: str, record: dict[str, Any]) -> None:
-        """Attempt `name` still runs with this record of an earlier sandboxer; publish its ports again."""
+        """Restore the address and published ports of an adopted attempt."""
         address = IPv4Address(record["ip"])
         bridge = self._find()
         if bridge is None:
@@ -130,19 +129,19 @@ class Network:
             self._publisher.publish(name, str(address), tuple((pair[0], pair[1]) for pair in record["ports"]))
 
     def clean(self) -> None:
-        """Remove what a killed sandboxer left and nobody uses."""
+        """Remove unused interfaces left by a killed sandboxer."""
         if not self._lacking:
             with contextlib.suppress(OSError):
                 self._remove({f"{self._name}-{place:x}" for place in self._places.values()})
 
     def close(self) -> None:
-        """Remove bridge, interfaces and helper.  Raises OSError."""
+        """Stop the port forwarder, and remove the bridge and its interfaces. Raises OSError."""
         self._publisher.close()
         if not self._lacking:
             self._remove(set())
 
     def _remove(self, used: set[str]) -> None:
-        """Our interfaces but the used ones, and the bridge if none is used."""
+        """Remove this node's veth interfaces except `used`, and the bridge too if `used` is empty."""
         bridge = self._find()
         if bridge is None:
             return
@@ -151,7 +150,7 @@ class Network:
             for item in link.interfaces():
                 ours = item.master == bridge.index and item.name.startswith(f"{self._name}-")
                 if (ours and item.name not in used) or (item.index == bridge.index and not used):
-                    with contextlib.suppress(OSError):  # its network was ending by itself
+                    with contextlib.suppress(OSError):  # the kernel may already be removing it
                         link.remove(item.index)
         finally:
             link.close()
@@ -159,7 +158,7 @@ class Network:
             self._bridge, self._subnet = 0, None
 
     def _ready(self) -> IPv4Network:
-        """The bridge's subnet; made if it is not there."""
+        """Create the bridge if necessary, and return its subnet."""
         with contextlib.suppress(OSError):
             if self._subnet is not None and socket.if_nametoindex(self._name) == self._bridge:
                 return self._subnet
@@ -180,7 +179,7 @@ class Network:
         return subnet
 
     def _choose(self, link: Link) -> IPv4Network:
-        """The subnet that was asked for, or the first free one from a place that depends on the node's name."""
+        """Return the configured subnet, or the first one that overlaps no route, starting at a hash of the name."""
         if self._asked:
             return self._asked
         taken = [network for network, _ in link.routes()]
@@ -190,7 +189,7 @@ class Network:
         raise NoNetwork(f"no subnet of {POOL} is free")
 
     def _free(self, subnet: IPv4Network) -> int:
-        """The next free address, round and round, so that one is not used again at once."""
+        """Return the next free address offset, round-robin, so that addresses are not reused immediately."""
         used = set(self._places.values())
         last = subnet.num_addresses - 2
         for step in range(last):
@@ -201,7 +200,7 @@ class Network:
         raise NoNetwork(f"all addresses of {subnet} are in use")
 
     def _find(self) -> Interface | None:
-        """Our bridge; NoNetwork if somebody else has its name."""
+        """Return this node's bridge, or None. Raises NetworkUnavailable if the name belongs to another owner."""
         try:
             socket.if_nametoindex(self._name)
         except OSError:
@@ -212,7 +211,7 @@ class Network:
         finally:
             link.close()
         if found.alias and not found.alias.startswith(self._owner):
-            raise NoNetwork(f"the interface {self._name} is not this node's")
+            raise NoNetwork(f"the interface {self._name} belongs to another node")
         return found
 
     def _subnet_of(self, bridge: Interface) -> IPv4Network | None:
@@ -223,12 +222,12 @@ class Network:
 
 
 def bridge_name(cluster: str, node: str) -> str:
-    """Name of a node's bridge: ten characters, so that five are left for its ports."""
+    """Return a node's bridge name. Its ten characters leave five for the veth suffix."""
     return "sk" + hashlib.blake2b(f"{cluster}/{node}".encode(), digest_size=4).hexdigest()
 
 
 def bridge_works() -> str:
-    """Try a bridge with a connection in a network of its own, which ends with the trial; "" or why not."""
+    """Try creating a bridge and veth pair in a throwaway namespace. Return an error message, or ""."""
     return linux.tried(_try)
 
 

@@ -1,11 +1,3 @@
-"""The helper that carries connections from published ports to workloads.
-
-Owns: its connections.  Must not know: anything but sockets; it has no privileges and sees no files.
-
-Bytes wait in one buffer a direction; while it is not empty its source is not read, so a slow reader slows its
-writer.  The end of one direction is handed on alone.  The workload sees the node as its client.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -19,7 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 CONNECTIONS_MAX: Final = 8192
-"""Of all workloads; one has at most as many as it leaves free, so whoever floods a port closes none of the others."""
+"""Limit across all workloads. One workload may use at most as many as remain free, so a flood on one port cannot starve
+the others.
+"""
 CHUNK_BYTES: Final = 64 << 10
 MESSAGE_BYTES_MAX: Final = 64 << 10
 DESCRIPTORS_MAX: Final = 64
@@ -27,7 +21,7 @@ DESCRIPTORS_MAX: Final = 64
 
 @dataclass(slots=True)
 class End:
-    """One end of a connection.  `pending` waits to be written to it."""
+    """One side of a forwarded connection. `pending` is data waiting to be written to it."""
 
     sock: socket.socket
     name: str
@@ -35,16 +29,20 @@ class End:
     pending: bytearray = field(default_factory=bytearray)
     connecting: bool = False
     read_all: bool = False
-    """Its peer sends no more."""
+    """Whether EOF was received from this side."""
     told_all: bool = False
-    """We send it no more."""
+    """Whether EOF was sent to this side."""
     hung_up: bool = False
-    """Both have happened: the kernel repeats that for as long as it is watched, also while nothing can be done."""
+    """Whether epoll reported EPOLLHUP. That repeats on every poll, so an idle socket must be unregistered."""
     watched: bool = False
 
 
 class Forwarder:
-    """Serves listeners until `control` ends."""
+    """Copy bytes between published ports and workloads. A workload sees the node as its client.
+
+    Each direction has one buffer, and its source is not read until the buffer is empty, which gives backpressure.
+    Half-closes are forwarded.
+    """
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
@@ -53,12 +51,12 @@ class Forwarder:
         self._listeners: dict[int, tuple[socket.socket, str, tuple[str, int]]] = {}
         self._ends: dict[int, End] = {}
         self._held: Counter[str] = Counter()
-        """Ends by workload."""
+        """Number of open sockets per workload."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._ends_max = min(2 * CONNECTIONS_MAX, files * 3 // 4)  # the rest is for listeners
 
     def run(self) -> None:
-        """Until the sandboxer is gone."""
+        """Run until the sandboxer closes the control socket."""
         while True:
             for fd, mask in self._epoll.poll():
                 if fd == self._control.fileno():
@@ -128,7 +126,7 @@ class Forwarder:
                 end.connecting = False
             if mask & select.EPOLLERR and not mask & select.EPOLLIN:
                 raise ConnectionResetError
-            end.hung_up = bool(mask & select.EPOLLHUP)  # what it sent before may have yet to be read, or written
+            end.hung_up = bool(mask & select.EPOLLHUP)  # unread data may remain
             if mask & select.EPOLLIN and not other.pending and not end.read_all:
                 data = end.sock.recv(CHUNK_BYTES)
                 end.read_all = not data
@@ -147,7 +145,7 @@ class Forwarder:
         self._watch(other)
 
     def _flush(self, end: End) -> None:
-        """Write what waits for `end`, and the end of it after that."""
+        """Write the data pending for `end`, then forward EOF if the other side has sent it."""
         if end.connecting:
             return
         if end.pending:
@@ -178,10 +176,10 @@ class Forwarder:
     def _drop(self, end: End) -> None:
         for each in (end, end.other):
             if each is not None and self._ends.pop(each.sock.fileno(), None) is not None:
-                each.sock.close()  # which ends its watch too
+                each.sock.close()  # also removes it from epoll
                 self._held[each.name] -= 1
 
 
 def run(control: socket.socket) -> None:
-    """Forward until `control` ends."""
+    """Forward connections until `control` closes."""
     Forwarder(control).run()

@@ -1,13 +1,3 @@
-"""Interfaces, addresses and routes, by netlink.
-
-Owns: the messages, and the two ends of a workload's connection.
-Must not know: which addresses are free, ports, attempts.
-
-A `Link` stays in the network in which it was made.  So a workload's process opens one, leaves for its own network,
-and then makes the pair of interfaces from both sides without anybody else having to do anything.
-Source of the formats: rtnetlink(7), ``linux/rtnetlink.h``, ``linux/if_link.h``.
-"""
-
 from __future__ import annotations
 
 import os
@@ -39,16 +29,16 @@ NAME_BYTES_MAX: Final = 15
 
 @dataclass(frozen=True, slots=True)
 class Wiring:
-    """How a workload's network is connected to its node's bridge."""
+    """The veth pair and address that connect a workload to the node's bridge."""
 
     bridge: int
-    """Index of the bridge."""
+    """Interface index of the bridge."""
     interface: str
-    """The node's end."""
+    """Name of the host side of the pair."""
     address: str
     prefix: int
     gateway: str
-    """The node's own address on the bridge; nothing is routed beyond it."""
+    """The host's address on the bridge. Nothing is routed beyond it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +52,11 @@ class Interface:
 
 
 class Link:
-    """A netlink socket in the network of whoever makes it."""
+    """A minimal rtnetlink(7) client. Formats are from ``linux/rtnetlink.h`` and ``linux/if_link.h``.
+
+    The socket stays in the network namespace where it was opened. A workload's process can therefore open one, unshare,
+    and then configure both ends of its veth pair without the sandboxer's help.
+    """
 
     def __init__(self) -> None:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
@@ -71,18 +65,18 @@ class Link:
         self._number = 0
 
     def close(self) -> None:
-        """Leave."""
+        """Close the socket."""
         self._socket.close()
 
     def add_bridge(self, name: str, alias: str) -> None:
-        """Make a bridge, set it up and write a remark on it; OSError EEXIST if the name is taken."""
+        """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
         body = _interface(0, _UP) + _text(_NAME, name) + _nested(_LINK_INFO, _text(_INFO_KIND, "bridge"))
         self._ask(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
         remark = _INTERFACE.pack(socket.AF_UNSPEC, 0, socket.if_nametoindex(name), 0, 0) + _text(_ALIAS, alias)
         self._ask(_NEW_LINK, 0, remark)
 
     def add_pair(self, name: str, master: int, peer: str, peer_network: int | None) -> None:
-        """Make a pair of interfaces: `name`, up, a port of `master` here, and `peer`, to be set up, in that network."""
+        """Create a veth pair: `name` is up and attached to `master`; `peer` is down, in namespace fd `peer_network`."""
         there = _interface(0, 0) + _text(_NAME, peer)
         if peer_network is not None:
             there += _number(_NETNS_FD, peer_network)
@@ -91,15 +85,15 @@ class Link:
         self._ask(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def set_up(self, index: int) -> None:
-        """Set an interface up."""
+        """Bring an interface up."""
         self._ask(_NEW_LINK, 0, _interface(index, _UP))
 
     def remove(self, index: int) -> None:
-        """Remove an interface, and its other end; OSError ENODEV if it is gone."""
+        """Remove an interface and its veth peer. Raises OSError (ENODEV) if it does not exist."""
         self._ask(_DEL_LINK, 0, _interface(index, 0))
 
     def add_address(self, index: int, address: str, prefix: int) -> None:
-        """Give an interface an IPv4 address; one it has already is fine."""
+        """Add an IPv4 address to an interface. Idempotent."""
         packed = IPv4Address(address).packed
         body = struct.pack("=BBBBi", socket.AF_INET, prefix, 0, _UNIVERSE, index)
         body += _attribute(_LOCAL, packed) + _attribute(_ADDRESS, packed)
@@ -109,7 +103,7 @@ class Link:
             return
 
     def interfaces(self) -> list[Interface]:
-        """All interfaces here."""
+        """Return all interfaces in this namespace."""
         found = []
         for body in self._dump(_GET_LINK, _interface(0, 0)):
             index = _INTERFACE.unpack_from(body)[2]
@@ -120,7 +114,7 @@ class Link:
         return found
 
     def routes(self) -> list[tuple[IPv4Network, int]]:
-        """(destination, index of the interface) of all IPv4 routes but the default ones."""
+        """Return (destination, interface index) for every IPv4 route except default routes."""
         found = []
         ask = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
         for body in self._dump(_GET_ROUTE, ask):
@@ -143,7 +137,7 @@ class Link:
         self._socket.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, self._number, 0) + body)
 
     def _answers(self) -> Iterator[tuple[int, bytes]]:
-        """(type, body) of the answers to the last request, until it is done; raises OSError for a refusal."""
+        """Yield (type, body) for each response to the last request. Raises OSError on a netlink error."""
         while True:
             data = self._socket.recv(_BUFFER_BYTES)
             while data:
@@ -162,11 +156,11 @@ class Link:
 
 
 def furnish(wiring: Wiring | None, outside: Link | None) -> None:
-    """Set up the network that this process has just got: loopback, and the connection to the bridge."""
+    """Configure this process's new network namespace: loopback and, with `veth`, the link to the bridge."""
     inside = Link()
     inside.set_up(socket.if_nametoindex("lo"))
     if wiring is not None:
-        assert outside is not None, "a link to the node's network was opened before it was left"
+        assert outside is not None, "the host netlink socket must be opened before unsharing"
         own = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         outside.add_pair(wiring.interface, wiring.bridge, INSIDE, own)
         os.close(own)

@@ -1,12 +1,9 @@
-"""Publishing ports: listening on the node for workloads that have their own network.
+"""Publish workload ports on the node, through a userspace TCP proxy.
 
-Owns: the listening sockets and the helper process that serves them.
-Must not know: addresses' origin, attempts, how bytes are moved (`network_forward`).
-
-The sandboxer listens itself, so that a taken port is a failed start, and hands each socket to one helper.  A helper
-that dies is replaced and given all sockets again: connections break, none is refused.  It dies with the sandboxer, so
-while a `keep` workload has none, its ports are not served.  Shutting a listener down ends it in every process
-that has it; a new one may listen on the port at once.
+The sandboxer binds each port itself, so that a port conflict fails the start. It passes the listening sockets to one
+unprivileged helper process, `Forwarder`. If the helper dies, it is restarted with the same sockets: open connections
+break, but new ones are not refused. The helper dies with the sandboxer, so ports are not served until the next one
+starts.
 """
 
 from __future__ import annotations
@@ -33,21 +30,21 @@ HELPER_NAME: Final = "skerry-forward"
 class _Published:
     address: str
     listeners: list[tuple[socket.socket, int]]
-    """(socket, port of the workload)"""
+    """(listening socket, workload port)"""
 
 
 class Publisher:
-    """All published ports of a node."""
+    """Own a node's listening sockets and supervise the forwarder process."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
         self._published: dict[str, _Published] = {}
         self._control: socket.socket | None = None
         self.pid = 0
-        """Of the helper; 0 = there is none."""
+        """PID of the forwarder, or 0 if it is not running."""
 
     def publish(self, name: str, address: str, ports: tuple[tuple[int, int], ...]) -> None:
-        """Take the node's ports and forward them to `address`; OSError, and none taken, if one is not free."""
+        """Forward each (host port, workload port) to `address`. On OSError, none of the ports stays bound."""
         if not ports:
             return
         listeners: list[tuple[socket.socket, int]] = []
@@ -64,14 +61,14 @@ class Publisher:
             self._tell(name)
 
     def withdraw(self, name: str) -> None:
-        """Stop listening for `name`, and cut its connections."""
+        """Stop listening for attempt `name`, and close its connections."""
         published = self._published.pop(name, None)
         if published is not None:
             _end(published.listeners)
             self._send({"withdraw": name}, [])
 
     def close(self) -> None:
-        """Withdraw all and end the helper."""
+        """Unpublish all ports and stop the forwarder."""
         for name in list(self._published):
             self.withdraw(name)
         self._drop()
@@ -107,7 +104,7 @@ class Publisher:
             self._helper_gone()
 
     def _helper_gone(self) -> None:
-        """It says nothing: what is readable is its end."""
+        """Schedule a restart. The forwarder never writes, so a readable control socket means that it exited."""
         self._drop()
         self._loop.call_later(RESTART_S, self._restart)
 
@@ -122,7 +119,7 @@ class Publisher:
         self._control.close()
         self._control = None
         with contextlib.suppress(ProcessLookupError):
-            os.kill(self.pid, signal.SIGKILL)  # our child, not yet reaped: the number is still its own
+            os.kill(self.pid, signal.SIGKILL)  # safe: an unreaped child's PID cannot be reused
         with contextlib.suppress(ChildProcessError):
             os.waitpid(self.pid, 0)
         self.pid = 0
@@ -137,7 +134,7 @@ def _listen(port: int) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        why = "is taken by another program" if error.errno == errno.EADDRINUSE else str(error.strerror)
+        why = "already in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
         raise OSError(error.errno, f"port {port} of this node: {why}") from error
     return listener
 
@@ -150,7 +147,7 @@ def _end(listeners: list[tuple[socket.socket, int]]) -> None:
 
 
 def _serve(control: socket.socket, parent: int) -> None:
-    """The helper: without signals, descriptors and privileges of the sandboxer."""
+    """Run as the forwarder process, after dropping the sandboxer's signal handlers, fds and privileges."""
     try:
         signal.set_wakeup_fd(-1)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD):

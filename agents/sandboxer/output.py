@@ -1,16 +1,10 @@
-"""What workloads write, bounded.
+"""Create each attempt's stdout, stderr and working directory, and limit the size of its output.
 
-Owns: the files ``stdout`` and ``stderr`` of each attempt, and its working directory ``work`` beside them.
-Must not know: who reads them.
+The workload writes the files directly (O_APPEND), so output never blocks on the sandboxer and continues while it is
+down. When a file grows too large, a hole is punched over its oldest blocks. Offsets stay valid, no concurrent write is
+lost, and readers skip the hole with SEEK_DATA. On file systems without holes, the file is truncated instead.
 
-The workload holds the file itself (O_APPEND), so output goes on while the sandboxer is dead and never
-blocks on it.  When a file takes more than its share of disk, its oldest blocks are punched out:
-offsets stay valid and only grow, nothing written meanwhile is lost (as it is when a file is copied
-and truncated), and a reader finds the oldest kept byte with SEEK_DATA.  On a file system without
-holes the file is truncated instead; then a reader's offset lies beyond the end and starts again.
-
-A workload that is another user than we are owns files and working directory, not the directory that holds them: it
-cannot put a link or a pipe in the place of a file that we open.
+The workload's UID owns the files but not their directory, so it cannot swap in a symlink or FIFO for root to open.
 """
 
 from __future__ import annotations
@@ -30,7 +24,7 @@ SIZE_ON_DISK_UNIT: Final = 512
 
 
 class Outputs:
-    """The output files of a node's attempts, below `directory`."""
+    """Manage the per-attempt directories under `directory`."""
 
     def __init__(self, directory: str, bytes_max: int) -> None:
         self._directory = os.path.realpath(directory)
@@ -39,20 +33,20 @@ class Outputs:
         os.makedirs(directory, exist_ok=True)
 
     def path(self, name: str) -> str:
-        """Directory of an attempt's output."""
+        """Return an attempt's output directory."""
         return os.path.join(self._directory, name)
 
     @property
     def parent(self) -> str:
-        """The node's directory, which holds the outputs'."""
+        """The agent's data directory."""
         return os.path.dirname(self._directory)
 
     def work(self, name: str) -> str:
-        """Working directory of an attempt."""
+        """Return an attempt's working directory."""
         return os.path.join(self._directory, name, WORK)
 
     def owners(self) -> dict[str, int]:
-        """The user of every attempt of which something is kept."""
+        """Return the UID of every attempt that still has a working directory."""
         found = {}
         for name in os.listdir(self._directory):
             with contextlib.suppress(OSError):
@@ -60,7 +54,9 @@ class Outputs:
         return found
 
     def open(self, name: str, user: int = 0) -> tuple[int, int]:
-        """Open (stdout, stderr) of an attempt for its workload, which is `user` unless 0; the caller closes them."""
+        """Create an attempt's files, owned by `uid` unless it is 0. Return (stdout, stderr) fds for the caller to
+        close.
+        """
         path = self.path(name)
         os.makedirs(path, mode=0o755, exist_ok=True)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -80,7 +76,7 @@ class Outputs:
         return first, second
 
     def _furnish(self, name: str, user: int, *files: int) -> None:
-        """Make the working directory; all is `user`'s."""
+        """Create the working and temporary directories, and chown them and `files` to `uid`."""
         work = self.work(name)
         temporary = os.path.join(work, TEMPORARY)
         for directory in (work, temporary):
@@ -92,20 +88,19 @@ class Outputs:
                 os.chown(place, user, user)
 
     def watch(self, name: str) -> None:
-        """Keep an attempt's files within bounds."""
+        """Start enforcing the size limit on an attempt's output."""
         self._watched[name] = dict.fromkeys(STREAMS, 0)
 
     def unwatch(self, name: str) -> None:
-        """Bound the files once more, and stop looking."""
+        """Enforce the size limit one last time, then stop watching."""
         if name in self._watched:
             self._bound(name)
             del self._watched[name]
 
     def discard(self, name: str) -> None:
-        """Remove an attempt's output, and its working directory.
+        """Delete an attempt's output and working directory.
 
-        What a workload left there may be millions of files, or directories thousands deep: that is for a process of
-        its own, which nobody waits for.
+        If the workload left files there, a background ``rm`` deletes them, because the tree may be huge or very deep.
         """
         self._watched.pop(name, None)
         path, work = self.path(name), self.work(name)
@@ -119,7 +114,7 @@ class Outputs:
                 os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
 
     def bound_all(self) -> None:
-        """Bound every watched file; call every `CHECK_S`."""
+        """Enforce the size limit on every watched file. Call this every `CHECK_S`."""
         for name in self._watched:
             self._bound(name)
 
@@ -150,14 +145,14 @@ def punch(path: str, size: int, keep_bytes: int) -> None:
 
 
 def read_window(path: str, offset: int, bytes_max: int) -> tuple[bytes, int, int]:
-    """Read output from `offset` on, skipping what was punched out.
+    """Read output from `offset`, skipping any punched hole.
 
     Returns:
-        (data, its offset, size of the file): `data` is empty at the end; its offset is above the
-        one asked for when older output is gone.
+        (data, its offset, file size). The data is empty at EOF. Its offset is higher than the requested one if older
+        output was dropped.
 
     Raises:
-        FileNotFoundError: there is no such output.
+        FileNotFoundError: The file does not exist.
     """
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
     try:

@@ -1,23 +1,15 @@
-"""Starting a workload's processes.
+"""Fork a workload's processes, set up their sandbox between fork and exec, and exec the command.
 
-Owns: forking them, and the parent's ends of what they are told and tell.
-Must not know: what they do to themselves before exec (`birth`), clients, journals, cgroups.
+A workload is two children of the sandboxer in a new PID namespace. *Init* (PID 1) is a tiny binary that only sleeps.
+The *main* process (PID 2) runs the command. The command thus keeps the default signal handling that PID 1 lacks, the
+sandboxer can wait for it directly, and killing init kills everything that it left behind. The init of an
+``on_disconnect: stop`` workload dies with the sandboxer (PR_SET_PDEATHSIG).
 
-A workload with namespaces is two children of the sandboxer in a new PID namespace: its *init*
-(pid 1: a few bytes of machine code that wait for ever; `init_image`) and its *main* process
-(pid 2: the program).  So the program keeps the signal defaults that pid 1 would lose, its exit
-status is the sandboxer's to wait for, and killing the init kills whatever the program left.
-The init of a `stop` workload dies with the sandboxer (PR_SET_PDEATHSIG), and all with it.
+After setup, the main process blocks until `Child.allow_exec`, as with runc's exec FIFO. User code therefore never runs
+before its PIDs are recorded on the cgroup.
 
-The main process prepares itself, then waits for `Child.go`: until the sandboxer has recorded the
-process ids on the cgroup nothing of the user's runs, and if the sandboxer dies first nothing
-ever does.
-
-Where the workload gets a user namespace (`user_namespace`), its init makes it and the main process completes it, as
-the last thing that it does with privileges.
-
-An ordinary user's sandboxer makes namespaces inside a user namespace, which it must not enter itself: a helper does,
-forks init and main there, and ends; both then are the sandboxer's children, since it is their subreaper.
+A rootless sandboxer needs a user namespace to create the other namespaces, but must not enter it. A helper process
+enters it, forks init and main, and exits. Both are then reparented to the sandboxer, which is a subreaper.
 """
 
 from __future__ import annotations
@@ -39,25 +31,25 @@ DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/
 
 @dataclass(slots=True)
 class Child:
-    """A forked workload that waits for `go`."""
+    """A forked workload that is waiting for `allow_exec`."""
 
     pid: int
     pidfd: int
     init_pid: int
     init_pidfd: int
     report: int
-    """Reads `EXEC_MARK` and the end of file once exec succeeded, else a failure."""
+    """Pipe that yields `EXEC_MARK` and EOF if exec succeeded, or else a JSON error."""
     gate: int
 
     def go(self) -> None:
-        """Let the program run."""
+        """Let the main process exec the command."""
         with contextlib.suppress(BrokenPipeError):
             os.write(self.gate, b"g")
         os.close(self.gate)
         self.gate = -1
 
     def abandon(self) -> None:
-        """Never let it run; kill and reap what was forked."""
+        """Kill and reap the forked processes without running the command."""
         for fd in (self.gate, self.report):
             if fd >= 0:
                 os.close(fd)
@@ -67,7 +59,7 @@ class Child:
 
 
 class Spawner:
-    """Forks workloads.  One per sandboxer; single-threaded."""
+    """Fork workloads. Use one instance per sandboxer, from a single thread."""
 
     def __init__(self, means: Means) -> None:
         self._means = means
@@ -76,13 +68,13 @@ class Spawner:
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._ready = Ready(means, null, init_image.memory_file(), files)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (files[1], files[1]))  # some descriptors a workload
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files[1], files[1]))  # each workload needs several fds
 
     def spawn(self, plan: Plan) -> Child:
-        """Fork init and main process.
+        """Fork a workload's init and main process.
 
         Raises:
-            OSError: namespaces or processes could not be made; nothing is left behind.
+            OSError: The namespaces or processes could not be created. Nothing is left behind.
         """
         gate_read, gate_write = os.pipe2(os.O_CLOEXEC)
         report_read, report_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -113,7 +105,7 @@ class Spawner:
         return child
 
     def _fork(self, plan: Plan, parent: int, child: Child, main: tuple[int, int, int]) -> None:
-        """Fork init, then main, into the PID namespace of children."""
+        """Fork init, then main, into the newly unshared PID namespace."""
         meeting = Meeting()
         try:
             child.init_pid = os.fork()
@@ -133,7 +125,7 @@ class Spawner:
             birth.become_main(self._ready, plan, parent, gate_read, report_write, meeting)
 
     def _fork_in_user_namespace(self, plan: Plan, parent: int, child: Child, main: tuple[int, int, int]) -> None:
-        """Have a helper enter a user namespace and fork there; its orphans come to us."""
+        """Fork init and main through a helper process that enters a user namespace (rootless mode)."""
         read, write = os.pipe2(os.O_CLOEXEC)
         helper = os.fork()
         if helper == 0:
@@ -151,7 +143,7 @@ class Spawner:
                 os._exit(0)
         os.close(write)
         os.waitpid(helper, 0)
-        os.set_blocking(read, False)  # its children have the other end until they exec
+        os.set_blocking(read, False)  # its children hold the write end until they exec
         with open(read, "rb", buffering=0) as pipe:
             said = json.loads(pipe.read(REPORT_BYTES_MAX) or b'{"why": "the helper was killed"}')
         if "why" in said:
@@ -160,22 +152,22 @@ class Spawner:
 
 
 def read_report(data: bytes) -> str | None:
-    """Meaning of everything read from `Child.report` until its end.
+    """Parse the full contents of the `Child.report` pipe.
 
     Returns:
-        "" after exec, the failure, or None if the process died without a word.
+        "" if exec succeeded, an error message if setup failed, or None if the process died without reporting.
     """
     failure = data[1:] if data.startswith(EXEC_MARK) else data
     if failure:
         try:
             return str(json.loads(failure)["why"])
         except (ValueError, KeyError, TypeError):
-            return "it failed before its program ran"
+            return "it failed before exec"
     return "" if data else None
 
 
 def workload_environment(env: dict[str, str], extra: dict[str, str]) -> dict[str, str]:
-    """A clean environment: a PATH, the fencing token and names in `extra`, and what the job sets."""
+    """Build a workload's environment from the default PATH, `extra` and the job's `env`. Later ones win."""
     return {"PATH": DEFAULT_PATH, **extra, **env}
 
 

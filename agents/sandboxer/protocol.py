@@ -1,24 +1,20 @@
-"""What an agent and its sandboxer say to each other.
+"""The wire protocol between the agent and the sandboxer: JSON over a SOCK_SEQPACKET Unix socket.
 
-Owns: the datagrams (JSON objects over a SOCK_SEQPACKET Unix socket), their limits, and the names
-of fields and refusals.  Must not know: what either side does with them.
+A request is ``{"op": NAME, "id": N, …}``. Its response is ``{"re": N, "ok": true, …}`` or ``{"re": N, "ok": false,
+"code", "message", "hint", "retryable"}``. After its hello, every client also receives events: ``{"ev": NAME,
+"sequence": N, "record": {…}}``. Any message may carry the trace clocks ``lc`` and ``hlc``. A message larger than
+`INLINE_BYTES_MAX` is sent as ``{"memfd": SIZE}`` plus a memfd that holds the JSON.
 
-A request is ``{"op": NAME, "id": N, …}``; its answer ``{"re": N, "ok": true, …}`` or
-``{"re": N, "ok": false, "code", "message", "hint", "retryable"}``.  Events are pushed to every
-client that said hello: ``{"ev": NAME, "sequence": N, "record": {…}}``.  Every datagram may carry
-the trace's clocks, ``lc`` and ``hlc``.  A datagram above `INLINE_BYTES_MAX` travels as
-``{"memfd": SIZE}`` with the descriptor of a memory file holding the JSON.
-
-| op | fields | answer |
+| op | fields | response |
 | --- | --- | --- |
 | hello | protocol | protocol, incarnation, pid, boot_id, node, cluster, isolation, isolation_why, sequence |
-| start | spec (`SPEC_FIELDS`), registration | record, once exec succeeded or failed |
-| renew | deadline_ns (CLOCK_BOOTTIME), registration | the node's lease lasts until then |
-| stop | allocation, epoch, grace_ms (null = its own) | record or null, at once; the exit follows as an event |
+| start | spec (`SPEC_FIELDS`), registration | record, after exec succeeded or failed |
+| renew | deadline_ns (CLOCK_BOOTTIME), registration | empty |
+| stop | allocation, epoch, grace_ms (null: the workload's) | record or null, at once; an event reports the exit |
 | list | | records |
 | usage | | workloads {allocation: [cpu_ns, memory_bytes, pids]}, node [cpu_ns, memory_bytes] |
-| forget | allocation, epoch | drops an exited record and its output once the agent needs neither |
-| shutdown | stop_workloads | once everything is gone (or, without stopping, at once) |
+| forget | allocation, epoch | empty; deletes an exited attempt's record and output |
+| shutdown | stop_workloads | empty, after the workloads have stopped if that was requested |
 """
 
 from __future__ import annotations
@@ -38,7 +34,7 @@ OUTPUT_DIRECTORY: Final = "allocations"
 INLINE_BYTES_MAX: Final = 64 << 10
 """Largest JSON sent inside a datagram."""
 MEMFD_BYTES_MAX: Final = 32 << 20
-"""Largest JSON sent by memfd; more is refused."""
+"""Largest JSON sent by memfd. Larger messages are rejected."""
 PATH_BYTES_MAX: Final = 100
 """Longest socket path bound directly; a longer one goes through /proc/self/fd."""
 
@@ -55,7 +51,7 @@ SPEC_FIELDS: Final = (
     "cpu_booked_millicores",
     "memory_booked_bytes",
     "grace_ms",
-    "run_ms_max",
+    "active_deadline_ms",
     "on_disconnect",
     "network",
     "ports",
@@ -65,7 +61,7 @@ Json = dict[str, Any]
 
 
 class ProtocolError(Exception):
-    """The other side sent what no correct one sends; close the connection."""
+    """The peer violated the protocol. Close the connection."""
 
 
 def directory_name(allocation: str, epoch: int) -> str:
@@ -94,12 +90,12 @@ def decode(data: bytes) -> Json:
 
 
 def send(sock: socket.socket, data: bytes) -> None:
-    """Send one encoded message whole, by memfd when it is large.
+    """Send one encoded message, through a memfd if it is large.
 
     Raises:
-        BlockingIOError: a non-blocking socket whose peer does not read; nothing was sent.
-        ProtocolError: larger than `MEMFD_BYTES_MAX`.
-        OSError: the connection is gone.
+        BlockingIOError: The socket buffer is full. Nothing was sent.
+        ProtocolError: The message is larger than `MEMFD_BYTES_MAX`.
+        OSError: The connection is closed.
     """
     if len(data) <= INLINE_BYTES_MAX:
         sock.send(data, socket.MSG_NOSIGNAL)
@@ -117,12 +113,12 @@ def send(sock: socket.socket, data: bytes) -> None:
 
 
 def receive(sock: socket.socket) -> Json | None:
-    """Receive one message; None at the end of the connection.
+    """Receive one message, or return None at EOF.
 
     Raises:
-        BlockingIOError: a non-blocking socket with nothing to read.
-        ProtocolError: garbage.
-        OSError: the connection is gone.
+        BlockingIOError: No message is available.
+        ProtocolError: The message is malformed.
+        OSError: The connection is broken.
     """
     data, fds, flags, _ = socket.recv_fds(sock, INLINE_BYTES_MAX, 4, socket.MSG_CMSG_CLOEXEC)
     try:
@@ -149,13 +145,13 @@ def _read_memfd(fd: int, size: object) -> bytes:
     while offset < size:
         part = os.pread(fd, size - offset, offset)
         if not part:
-            raise ProtocolError("a memfd message shorter than it says")
+            raise ProtocolError("a memfd message shorter than its declared size")
         parts.append(part)
         offset += len(part)
     return b"".join(parts)
 
 
 def reachable_path(directory: str, directory_fd: int) -> str:
-    """A path of the socket in `directory` that fits a Unix address, whatever the directory's length."""
+    """Return a path to the socket in `directory` that is short enough for a Unix socket address."""
     path = os.path.join(directory, SOCKET_NAME)
     return path if len(os.fsencode(path)) <= PATH_BYTES_MAX else f"/proc/self/fd/{directory_fd}/{SOCKET_NAME}"

@@ -1,9 +1,3 @@
-"""Requests in, answers and events out, whatever carries them.
-
-Owns: the translation of a client's messages to events and of effects to messages, who may ask.
-Must not know: sockets, processes or cgroups; nothing here decides about a workload.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -21,9 +15,10 @@ if TYPE_CHECKING:
 
 
 class Desk:
-    """Serves clients, which are numbers here.  `hello`: the fields of the hello answer that never change.
+    """Translate client requests into state machine events, and effects into responses. Transport-independent.
 
-    `send` takes a client's message, and ignores clients that are gone.
+    Clients are identified by number. `hello` holds the constant fields of the hello response. `send` delivers a message
+    to a client, and must ignore disconnected clients.
     """
 
     def __init__(
@@ -38,16 +33,16 @@ class Desk:
         self._finished: Callable[[ev.Finish], None]
 
     def open(self, runtime: Runtime, finished: Callable[[ev.Finish], None]) -> None:
-        """Serve with this runtime; `finished` is told of the end."""
+        """Attach the runtime. `on_finish` is called when the sandboxer should exit."""
         self._runtime = runtime
         self._finished = finished
 
     def left(self, client: int) -> None:
-        """A client is gone."""
+        """Forget a disconnected client."""
         self._greeted.pop(client, None)
 
     def say(self, effect: ev.Reply | ev.Refuse | ev.Announce | ev.Finish) -> None:
-        """Carry out an effect meant for clients."""
+        """Execute an effect that is addressed to clients."""
         match effect:
             case ev.Reply():
                 fields = dict(effect.fields)
@@ -65,7 +60,7 @@ class Desk:
                 self._finished(effect)
 
     def answer(self, caller: ev.Caller, fields: protocol.Json) -> None:
-        """Answer a request."""
+        """Send a success response."""
         self._send(caller.client, {"re": caller.request, "ok": True, **fields})
 
     def _refuse(self, refusal: ev.Refuse) -> None:
@@ -76,7 +71,7 @@ class Desk:
     # -- requests ---------------------------------------------------------------------------------
 
     def take(self, client: int, message: protocol.Json) -> None:
-        """Take a client's message; ProtocolError when no correct client sends it."""
+        """Handle one client message. Raises ProtocolError if it has no ID or precedes the hello."""
         number = message.get("id")
         if not isinstance(number, int):
             raise protocol.ProtocolError("a request without an id")
@@ -98,7 +93,7 @@ class Desk:
         }.get(str(op))
         try:
             if handler is None:
-                raise BadSpec(f"no operation {op!r}")
+                raise BadSpec(f"unknown operation {op!r}")
             handler(caller, message)
         except BadSpec as error:
             self._refuse(ev.Refuse(caller, terms.BAD_REQUEST, str(error), "correct the request", False))
@@ -144,7 +139,7 @@ class Desk:
 def _key(message: protocol.Json) -> tuple[str, int]:
     allocation = message.get("allocation")
     if not isinstance(allocation, str) or not ALLOCATION_PATTERN.match(allocation):
-        raise BadSpec(f"allocation {allocation!r} is not a name")
+        raise BadSpec(f"allocation {allocation!r} is not a valid name")
     return allocation, _integer(message, "epoch", 0, EPOCH_MAX)
 
 

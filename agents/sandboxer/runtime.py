@@ -1,8 +1,4 @@
-"""Carries out what the core decides, and tells it what happened.
-
-Owns: the processes' descriptors, spawning, killing, reaping, exit statuses, cgroups, outputs.
-Must not know: clients and sockets (it has callbacks), or why anything is decided.
-"""
+"""Execute the state machine's effects (launch, signal, reap, clean up) and turn kernel activity into events."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ if TYPE_CHECKING:
 EMPTY_CHECK_S: Final = 0.002
 EMPTY_CHECK_S_MAX: Final = 0.1
 FOREIGN_STATUS_S_MAX: Final = 10.0
-"""How long the status of an adopted process is waited for after its end: its parent reaps it when it likes."""
+"""How long to wait for the exit status of an adopted process, which its new parent may be slow to reap."""
 FOREIGN_CHECK_S: Final = 0.01
 OOM_CHECK_S: Final = 0.005
 OOM_CHECKS_MAX: Final = 200
@@ -40,7 +36,7 @@ RUN_EVENTS: Final = {"started": "start", "stopping": "stop", "exited": "exit", "
 
 @dataclass(slots=True)
 class Handle:
-    """Descriptors of one attempt."""
+    """PIDs and file descriptors of one attempt."""
 
     key: Key
     name: str
@@ -58,7 +54,7 @@ class Handle:
 
 
 class Runtime:
-    """Does what `Core` decides.  `say` gets the effects meant for clients."""
+    """Connect `SandboxCore` to the operating system. Effects addressed to clients go to `notify`."""
 
     def __init__(
         self,
@@ -97,10 +93,10 @@ class Runtime:
             self._adopt(key, item)
         network.clean()
 
-    # -- the core's surroundings ------------------------------------------------------------------
+    # -- events and effects -----------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Carry out what the core concluded from what was found."""
+        """Execute the effects of recovery, and start watching the adopted processes."""
         for effect in self._core.birth_effects():
             self._perform(effect)
         for name in self._leftovers:
@@ -111,7 +107,7 @@ class Runtime:
         self._set_timer()
 
     def dispatch(self, event: ev.Event) -> None:
-        """Let the core take an event, and carry out the effects; events they cause come after it."""
+        """Apply an event and execute its effects. Events raised by those effects are queued, not nested."""
         if isinstance(event, ev.ShutdownAsked) and event.stop_workloads:
             self._tracer.emit("note", text="sandboxer stops its workloads")
         self._events.append(event)
@@ -127,12 +123,12 @@ class Runtime:
         self._set_timer()
 
     def describe(self, record: dict[str, Any]) -> dict[str, Any]:
-        """A core's record with its paths."""
+        """Add the cgroup and output paths to a client record."""
         name = protocol.directory_name(record["allocation"], record["epoch"])
         return {**record, "cgroup": self._backend.path(name), "output": self._outputs.path(name)}
 
     def usage(self) -> tuple[dict[str, tuple[int, int, int]], tuple[int, int]]:
-        """(per allocation, sum) of what runs now."""
+        """Return (usage per running allocation, node total)."""
         used: dict[str, tuple[int, int, int]] = {}
         for key, handle in self._handles.items():
             if not handle.main_gone:
@@ -140,7 +136,7 @@ class Runtime:
         return used, (sum(item[0] for item in used.values()), sum(item[1] for item in used.values()))
 
     def reap_orphans(self) -> None:
-        """Reap children we did not start: descendants that outlived their parents (we are a subreaper)."""
+        """Reap orphaned descendants that were reparented to the sandboxer, which is a subreaper."""
         known = {self._journal.pid, self._network.helper_pid}
         for handle in self._handles.values():
             known.update((handle.pid, handle.init_pid))
@@ -169,12 +165,12 @@ class Runtime:
             case ev.Fenced():
                 self._trace_run("fenced", effect.record, deadline_ns=effect.deadline_ns)
             case ev.TimedOut():
-                self._trace_run("timeout", effect.record, run_ms_max=effect.run_ms_max)
+                self._trace_run("timeout", effect.record, active_deadline_ms=effect.active_deadline_ms)
             case ev.LeaseOver():
                 node = self._tracer.node
                 self._tracer.emit("lease", do="expire", node=node, deadline_ns=effect.deadline_ns, fenced=effect.fenced)
             case ev.KeepLease():
-                with contextlib.suppress(OSError):  # then the next sandboxer knows of none, and ends what needs one
+                with contextlib.suppress(OSError):  # the next sandboxer then errs on the side of stopping workloads
                     self._backend.keep_lease(fence.encode(effect.lease, self._boot_id))
             case ev.Reply() | ev.Refuse() | ev.Finish():
                 self._say(effect)
@@ -224,12 +220,12 @@ class Runtime:
         self.dispatch(ev.Spawned(key, child.pid, self._kernel.wall_ms()))
 
     def _may_run(self, spec: Spec) -> bool:
-        """The last look before a program is let through."""
+        """Check the lease one last time before exec."""
         lease = self._core.lease
         return fence.may_run(lease, spec.card.on_disconnect, lease.registration, self._loop.now_ns())
 
     def _reported(self, handle: Handle, *, ended: bool = False) -> None:
-        """Read what the child says before exec; all is said at the end of the pipe, or when it `ended`."""
+        """Read the child's report pipe, and dispatch the result at EOF or once the child has `ended`."""
         while True:
             try:
                 data = self._kernel.read(handle.report, birth.REPORT_BYTES_MAX)
@@ -246,7 +242,7 @@ class Runtime:
             self.dispatch(ev.Executed(handle.key))
         elif said is not None:
             self.dispatch(ev.StartFailed(handle.key, said))
-        # None: it was killed before; its end says how
+        # None: it was killed before reporting, and its exit status will say how.
 
     # -- adopting ---------------------------------------------------------------------------------
 
@@ -290,7 +286,7 @@ class Runtime:
         self._check_empty(key)
 
     def _main_readable(self, handle: Handle) -> None:
-        """The main process ended: learn how, reap it, tell the core."""
+        """Reap the exited main process and dispatch its exit status."""
         try:
             status = self._kernel.wait(handle.pidfd)
         except ChildProcessError:
@@ -301,7 +297,7 @@ class Runtime:
             self._main_ended(handle, status)
 
     def _ask_foreign(self, handle: Handle, deadline_ns: int) -> None:
-        """The status of a process that is not our child: from its zombie, or from the kernel once it is reaped."""
+        """Poll for the exit status of an adopted process until `deadline_ns`, then report it as unknown."""
         status = exit_status.of_stranger(self._kernel, handle.pid, handle.pidfd)
         if status is None and self._loop.now_ns() < deadline_ns:
             self._loop.call_later(FOREIGN_CHECK_S, lambda: self._ask_foreign(handle, deadline_ns))
@@ -311,13 +307,13 @@ class Runtime:
     def _main_ended(self, handle: Handle, status: ev.Status) -> None:
         handle.main_gone = True
         if handle.report >= 0:
-            self._reported(handle, ended=True)  # what it said comes before how it ended
+            self._reported(handle, ended=True)  # the exec result must precede the exit
         if handle.pidfd >= 0:
             self._loop.remove(handle.pidfd)
         self.dispatch(ev.MainExited(handle.key, status, self._backend.oom_kills(handle.name)))
 
     def _init_readable(self, handle: Handle) -> None:
-        with contextlib.suppress(ChildProcessError):  # an adopted one is not ours to reap
+        with contextlib.suppress(ChildProcessError):  # an adopted init is not our child
             if self._kernel.wait(handle.init_pidfd) is None:
                 return
         self._loop.remove(handle.init_pidfd)
@@ -329,7 +325,7 @@ class Runtime:
         self._look_for_oom(handle, 0)
 
     def _look_for_oom(self, handle: Handle, looked: int) -> None:
-        """The event comes just before the kill is counted."""
+        """Poll the OOM kill counter, because the notification arrives just before the counter is incremented."""
         if handle.key not in self._handles or handle.oom < 0:
             return
         kills = self._backend.oom_kills(handle.name)
@@ -339,7 +335,7 @@ class Runtime:
             self._loop.call_later(OOM_CHECK_S, lambda: self._look_for_oom(handle, looked + 1))
 
     def _check_empty(self, key: Key, pause_s: float = EMPTY_CHECK_S) -> None:
-        """Tell the core once main, init and every member are gone; look again until then."""
+        """Dispatch `CgroupEmpty` once all of the attempt's processes are gone, polling with backoff until then."""
         handle = self._handles.get(key)
         if (handle is None or self._parents_gone(handle)) and not self._backend.members(protocol.directory_name(*key)):
             if handle is not None:
@@ -353,10 +349,10 @@ class Runtime:
         self._loop.call_later(pause_s, lambda: self._check_again(key, pause_s))
 
     def _parents_gone(self, handle: Handle) -> bool:
-        """Whether main and init are gone.
+        """Return whether the main process and init have exited.
 
-        An adopted init is not waited for where a cgroup says who is left: it ends only after
-        somebody else's main process was reaped, and init itself is in no cgroup of ours.
+        With real cgroups, an adopted init is not waited for. It is not in the cgroup, and it exits only after another
+        process has reaped the main process.
         """
         return handle.main_gone and (
             handle.init_gone or handle.init_pidfd < 0 or (handle.adopted and self._backend.confines)

@@ -1,10 +1,11 @@
-"""The filter on a workload's system calls: assembled here, installed just before its program.
+"""The seccomp filter for workloads: a system call allowlist, and its compilation to BPF.
 
-Owns: the BPF program, and installing it.  Must not know: which calls are allowed (`syscalls`), or what runs.
+The allowlist covers what shells, language runtimes and servers need. It omits ptrace, mounts, namespaces, keyrings,
+BPF, perf events, kernel modules, setting clocks, swap, reboot, io_uring, userfaultfd, file handles, quotas and port
+I/O. The numbers come from the kernel's ``syscall_64.tbl`` and ``asm-generic/unistd.h``.
 
-The program first refuses another machine's calls (32-bit ones would pass under other numbers), then searches the
-allowed numbers as a balanced tree of ranges, so a call costs about a dozen instructions.  Refused is EPERM; a call
-that may be newer than our list is ENOSYS.  Namespaces cannot be made: neither `clone` with their flags, nor unshare.
+The filter kills a process that uses another architecture's ABI, where the numbers differ. It then binary-searches the
+allowed ranges, at about a dozen instructions per call. Denied calls return EPERM; calls newer than the list, ENOSYS.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ _RET_ERRNO: Final = 0x0005_0000
 _LOAD, _JUMP, _EQUAL, _ABOVE, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x05, 0x15, 0x25, 0x35, 0x45, 0x06
 _AT_NUMBER, _AT_ARCH, _AT_ARGUMENTS = 0, 4, 16
 NAMESPACE_FLAGS: Final = 0x7E02_0000
-"""CLONE_NEW* of `clone`, all kinds."""
+"""All CLONE_NEW* flags of ``clone``."""
 SOCKET_FAMILIES: Final = (1, 2, 10, 16)
 """Unix, IPv4, IPv6, netlink (read by libc to list addresses)."""
 TERMINAL_INJECTION: Final = (0x5412, 0x541C)
-"""TIOCSTI and TIOCLINUX type into a terminal that somebody else reads."""
+"""TIOCSTI and TIOCLINUX, which can inject input into another process's terminal."""
 _OPTION_FILTER: Final = 22
 _MODE_FILTER: Final = 2
 
@@ -43,20 +44,20 @@ class _Program(ctypes.Structure):
 
 
 class Filter:
-    """An assembled program, ready to be installed by any child."""
+    """A compiled BPF filter that any child process can install."""
 
     def __init__(self, code: bytes) -> None:
         self._buffer = ctypes.create_string_buffer(code, len(code))
         self._program = _Program(len(code) // 8, ctypes.addressof(self._buffer))
 
     def install(self) -> None:
-        """Filter this process from now on, which gains no privileges any more.  Raises OSError."""
+        """Set no_new_privs and install the filter in this process. Raises OSError."""
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
         linux.prctl(_OPTION_FILTER, _MODE_FILTER, ctypes.addressof(self._program))
 
 
 def assemble(machine: str) -> bytes | None:
-    """The program for `machine`; None for one whose numbers we do not know."""
+    """Compile the filter for `machine`, or return None for an unsupported architecture."""
     if machine not in _AUDIT_ARCH:
         return None
     program = [_load(_AT_ARCH), (_EQUAL, 1, 0, _AUDIT_ARCH[machine]), _return(_RET_KILL), _load(_AT_NUMBER)]
@@ -73,13 +74,13 @@ def assemble(machine: str) -> bytes | None:
 
 
 def filter_here() -> Filter | None:
-    """The filter for this machine, if it is known."""
+    """Return the filter for this machine's architecture, or None."""
     code = assemble(platform.machine())
     return None if code is None else Filter(code)
 
 
 def works() -> str:
-    """Try it in a child; "" or why workloads cannot be filtered."""
+    """Try installing the filter in a child process. Return an error message, or "" on success."""
     code = filter_here()
     if code is None:
         return f"no table of system calls for {platform.machine()}"
@@ -87,7 +88,7 @@ def works() -> str:
 
 
 def _ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:
-    """Sorted numbers as (first, last) without gaps."""
+    """Collapse sorted numbers into inclusive (first, last) ranges."""
     ranges: list[tuple[int, int]] = []
     for number in numbers:
         if ranges and number == ranges[-1][1] + 1:
@@ -98,7 +99,7 @@ def _ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def _search(ranges: list[tuple[int, int]]) -> list[Instruction]:
-    """Allow what is in `ranges`, refuse the rest; each branch ends in a return."""
+    """Emit a binary search that allows the numbers in `ranges` and denies the rest."""
     if len(ranges) == 1:
         first, last = ranges[0]
         return [(_AT_LEAST, 0, 1, first), (_ABOVE, 0, 1, last), _refuse(errno.EPERM), _return(_RET_ALLOW)]
@@ -124,7 +125,7 @@ def _check_ioctl() -> list[Instruction]:
 
 
 def _argument(place: int) -> Instruction:
-    """Load the low half of an argument; the kernel takes no more of those that are checked."""
+    """Load the low 32 bits of an argument. The kernel ignores the high bits of the arguments checked here."""
     return _load(_AT_ARGUMENTS + 8 * place)
 
 

@@ -1,9 +1,7 @@
-"""The sandboxer's socket: connections and what waits in them.
+"""The sandboxer's Unix socket server and its request handlers.
 
-Owns: connections, who may connect, their limits.  Must not know: what is asked (`requests`).
-
-A client that sends garbage, sends before saying hello, or does not read is disconnected; the
-workloads and the other clients do not notice.
+A client is disconnected if it sends malformed data, skips the hello or stops reading. Workloads and other clients are
+not affected.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ class Client:
 
 
 class Server:
-    """Listens in `directory`."""
+    """Accept connections on the socket in `directory`. Workloads and other non-root users may not connect."""
 
     def __init__(self, loop: Loop, directory: str, tracer: Tracer) -> None:
         self._loop = loop
@@ -51,9 +49,9 @@ class Server:
         self._left: Callable[[int], None]
 
     def listen(self, take: Callable[[int, protocol.Json], None], left: Callable[[int], None]) -> None:
-        """Take connections; the lock on the directory is held, so a socket in it is a dead one's.
+        """Start listening. The caller holds the directory lock, so any existing socket file is stale.
 
-        `take` gets each message with its client's number, and raises ProtocolError for garbage; `left` hears who went.
+        `on_message` receives (client number, message) and may raise ProtocolError to disconnect the client.
         """
         self._take, self._left = take, left
         with contextlib.suppress(FileNotFoundError):
@@ -68,7 +66,7 @@ class Server:
         self._loop.add_reader(self._listener.fileno(), self._accept)
 
     def stop_listening(self) -> None:
-        """Take no more connections, and remove the socket."""
+        """Stop accepting connections, and remove the socket file."""
         self._loop.remove(self._listener.fileno())
         self._listener.close()
         with contextlib.suppress(FileNotFoundError):
@@ -76,7 +74,7 @@ class Server:
         os.close(self._directory_fd)
 
     def close(self) -> None:
-        """Send what waits, as far as the clients read, and leave them."""
+        """Flush what can be sent without blocking, and close all connections."""
         for client in list(self._clients.values()):
             self._flush(client)
             self._drop(client)
@@ -105,7 +103,7 @@ class Server:
             self._left(client.number)
 
     def send(self, number: int, message: protocol.Json) -> None:
-        """Send a client a message, if it is still there; never blocks."""
+        """Queue a message for a client, if it is still connected. Never blocks."""
         client = self._clients.get(number)
         if client is None:
             return

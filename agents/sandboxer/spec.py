@@ -1,10 +1,4 @@
-"""What a workload is started with, checked.
-
-Owns: the checks of a start request's specification and its digest.
-Must not know: processes, cgroups, sockets.
-
-Units: CPU in millicores, memory in bytes, times in milliseconds; 0 = no limit asked for.
-"""
+"""Parse and validate the workload spec of a start request. A resource limit of 0 means unlimited."""
 
 from __future__ import annotations
 
@@ -15,19 +9,19 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 ALLOCATION_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9./-]{0,179}\Z")
-"""No underscore, so that `protocol.directory_name` keeps names apart."""
+"""Excludes underscores, so that `protocol.directory_name` is collision-free."""
 EPOCH_MAX: Final = 1 << 62
 ARGUMENTS_MAX: Final = 1024
 ENVIRONMENT_MAX: Final = 1024
 STRING_BYTES_MAX: Final = 128 << 10
-"""The kernel's own bound on one argument (MAX_ARG_STRLEN, 32 pages)."""
+"""The kernel's limit on one argument (MAX_ARG_STRLEN, 32 pages)."""
 GRACE_MS_MAX: Final = 24 * 3600 * 1000
-RUN_MS_MAX: Final = 1 << 40
+ACTIVE_DEADLINE_MS_MAX: Final = 1 << 40
 AMOUNT_MAX: Final = 1 << 60
 KEEP: Final = "keep"
 STOP: Final = "stop"
 NETWORKS: Final = ("", "host", "none", "bridge")
-"""Empty: bridge where the node has one, else host."""
+"""Empty means bridge if the node supports it, and host otherwise."""
 PORTS_MAX: Final = 64
 
 Key = tuple[str, int]
@@ -35,12 +29,12 @@ Key = tuple[str, int]
 
 
 class BadSpec(ValueError):
-    """A specification no workload can be started with."""
+    """A request or workload spec is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """What must be known of an attempt to supervise it, also after its sandboxer died."""
+    """The part of a spec that is needed to supervise an attempt. It is persisted across sandboxer restarts."""
 
     allocation: str
     epoch: int
@@ -49,9 +43,9 @@ class Card:
     grace_ms: int
     on_disconnect: str
     digest: str
-    """Of the whole specification."""
-    run_ms_max: int = 0
-    """How long it may run; 0 = no bound."""
+    """Hash of the whole spec, used to detect a repeated start with different contents."""
+    active_deadline_ms: int = 0
+    """The active deadline: how long the attempt may run. 0 means unlimited."""
 
     @property
     def key(self) -> Key:
@@ -61,7 +55,7 @@ class Card:
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """A whole specification."""
+    """Everything needed to start a workload."""
 
     card: Card
     command: tuple[str, ...]
@@ -70,25 +64,25 @@ class Spec:
     memory_bytes: int
     pids: int
     cpu_booked_millicores: int = 0
-    """Its part where processors are short; 0 = nobody said."""
+    """The CPU request, which sets its share under contention. 0 means none."""
     memory_booked_bytes: int = 0
-    """What it may use before others have to go where the machine's memory runs out; 0 = nobody said."""
+    """The memory request, which sets its OOM priority. 0 means none."""
     network: str = ""
     ports: tuple[tuple[int, int], ...] = ()
-    """(port of the node, port of the workload)"""
+    """(host port, workload port) pairs."""
 
 
 def parse(fields: Any) -> Spec:
-    """Check the ``spec`` of a start request.
+    """Validate the ``spec`` of a start request.
 
     Raises:
-        BadSpec: with the first field that is wrong.
+        BadSpec: A field is invalid. The message names the first one.
     """
     if not isinstance(fields, dict):
         raise BadSpec("spec is not an object")
     allocation = _text(fields, "allocation")
     if not ALLOCATION_PATTERN.match(allocation):
-        raise BadSpec(f"allocation {allocation!r} is not a name")
+        raise BadSpec(f"allocation {allocation!r} is not a valid name")
     on_disconnect = _text(fields, "on_disconnect")
     if on_disconnect not in (KEEP, STOP):
         raise BadSpec(f"on_disconnect is {on_disconnect!r}, neither keep nor stop")
@@ -100,7 +94,9 @@ def parse(fields: Any) -> Spec:
         grace_ms=_number(fields, "grace_ms", 0, GRACE_MS_MAX),
         on_disconnect=on_disconnect,
         digest=_digest(fields),
-        run_ms_max=_number({"run_ms_max": 0, **fields}, "run_ms_max", 0, RUN_MS_MAX),
+        active_deadline_ms=_number(
+            {"active_deadline_ms": 0, **fields}, "active_deadline_ms", 0, ACTIVE_DEADLINE_MS_MAX
+        ),
     )
     booked = {"cpu_booked_millicores": 0, "memory_booked_bytes": 0}
     return Spec(
@@ -171,7 +167,7 @@ def _environment(value: Any) -> dict[str, str]:
 
 def _network(value: Any) -> str:
     if value not in NETWORKS:
-        raise BadSpec(f"network is {value!r}, none of host, none and bridge")
+        raise BadSpec(f"network is {value!r}; expected host, none or bridge")
     return str(value)
 
 

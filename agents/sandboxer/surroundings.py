@@ -1,7 +1,6 @@
-"""What `runtime`, `launcher`, `adoption` and `requests` ask of what surrounds them, as protocols.
+"""Interfaces that the runtime depends on, so that the simulator can replace the kernel, loop, disk and network.
 
-Owns: those protocols; the doc strings are the real ones'.  Must not know: any implementation.
-Loaded by type checkers alone: nothing of it is in the sandboxer's memory.
+Only type checkers import this module. The methods are documented on the real implementations.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from agents.sandboxer.network import Connection
 
 
 class Kernel(Protocol):
-    """See `kernel.Linux`."""
+    """Process inspection, signals and reaping. See `LinuxKernel`."""
 
     def boot_id(self) -> str: ...
     def wall_ms(self) -> int: ...
@@ -34,7 +33,7 @@ class Kernel(Protocol):
 
 
 class Loop(Protocol):
-    """See `loop.Loop`."""
+    """Timers and readiness callbacks. See `loop.Loop`."""
 
     def now_ns(self) -> int: ...
     def add_reader(self, fd: int, callback: Callable[[], None]) -> None: ...
@@ -44,7 +43,7 @@ class Loop(Protocol):
 
 
 class Journal(Protocol):
-    """See `journal.Journal`."""
+    """The write-ahead journal. See `journal.Journal`."""
 
     @property
     def pid(self) -> int: ...
@@ -52,7 +51,7 @@ class Journal(Protocol):
 
 
 class Outputs(Protocol):
-    """See `output.Outputs`."""
+    """Output files and working directories. See `output.Outputs`."""
 
     def path(self, name: str) -> str: ...
     @property
@@ -67,7 +66,7 @@ class Outputs(Protocol):
 
 
 class Network(Protocol):
-    """See `network.Network`."""
+    """Workload networking. See `network.Network`."""
 
     @property
     def helper_pid(self) -> int: ...
@@ -78,7 +77,7 @@ class Network(Protocol):
 
 
 class Child(Protocol):
-    """See `process.Child`."""
+    """A forked workload that is waiting to exec. See `process.Child`."""
 
     @property
     def pid(self) -> int: ...
@@ -95,13 +94,13 @@ class Child(Protocol):
 
 
 class Spawner(Protocol):
-    """See `process.Spawner`."""
+    """Forks workloads. See `process.Spawner`."""
 
     def spawn(self, plan: Plan) -> Child: ...
 
 
 class Tracer(Protocol):
-    """See `trace.Tracer`."""
+    """Records trace events. See `trace.Tracer`."""
 
     @property
     def node(self) -> str: ...

@@ -1,20 +1,10 @@
-"""Numbers of the system calls that workloads may make, on the two machines we know.
-
-Owns: the allow-list.  Must not know: how a filter is made of it.
-
-What is here is what programs, shells, language runtimes and servers use.  What is not: tracing and reading other
-processes, mounting, namespaces, keyrings, BPF, performance counters, kernel modules, clocks, swap, reboot, io_uring,
-userfaultfd, file handles, quotas, port access.  Calls whose arguments decide are in `CHECKED`.
-Source of the numbers: the kernel's ``arch/x86/entry/syscalls/syscall_64.tbl`` and ``asm-generic/unistd.h``.
-"""
-
 from __future__ import annotations
 
 from typing import Final
 
 MACHINES: Final = ("x86_64", "aarch64")
 NEWEST: Final = 462
-"""Numbers above are of kernels newer than this list: answered ENOSYS, so that a libc falls back."""
+"""Higher numbers are newer than this list. They return ENOSYS, so that libc falls back to older calls."""
 
 _ALLOWED: Final = """
 read 0 63, write 1 64, open 2 -, openat 257 56, openat2 437 437, close 3 57, close_range 436 436, creat 85 -, stat 4
@@ -63,7 +53,7 @@ msgsnd 69 189, msgrcv 70 188, msgctl 71 187, mq_open 240 180, mq_unlink 241 181,
 mq_timedreceive 243 183, mq_notify 244 184, mq_getsetattr 245 185, io_setup 206 0, io_destroy 207 1, io_submit 209
 2, io_cancel 210 3, io_getevents 208 4, io_pgetevents 333 292, getrandom 318 278
 """
-"""``name x86_64 aarch64``; ``-`` where the machine has no such call."""
+"""Entries are ``name x86_64 aarch64``, with ``-`` if the architecture lacks the call."""
 
 CHECKED: Final = {
     "clone": (56, 220),
@@ -71,19 +61,19 @@ CHECKED: Final = {
     "ioctl": (16, 29),
 }
 ABSENT: Final = {
-    "clone3": (435, 435),  # its flags are in memory, where a filter cannot look; libc falls back to clone
+    "clone3": (435, 435),  # seccomp cannot inspect its flags; libc falls back to clone
     "io_uring_setup": (425, 425),
 }
-"""Answered ENOSYS, so that programs use something else."""
+"""Calls that return ENOSYS, so that programs use an alternative."""
 
 
 def allowed(machine: str) -> dict[str, int]:
-    """Name → number of the calls allowed whatever their arguments; KeyError for a machine that is not known."""
+    """Return {name: number} of the unconditionally allowed calls. Raises KeyError for an unknown architecture."""
     column = 1 + {name: place for place, name in enumerate(MACHINES)}[machine]
     rows = (entry.split() for entry in _ALLOWED.replace("\n", " ").split(","))
     return {row[0]: int(row[column]) for row in rows if row[column] != "-"}
 
 
 def numbers(table: dict[str, tuple[int, int]], machine: str) -> dict[str, int]:
-    """Name → number of a table of this module."""
+    """Return {name: number} of the calls in `table` for one architecture."""
     return {name: row[MACHINES.index(machine)] for name, row in table.items()}

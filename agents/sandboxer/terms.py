@@ -1,25 +1,20 @@
-"""The words that records and refusals use, inside and outside.
-
-Owns: their spelling.  Must not know: anything.
-"""
-
 from __future__ import annotations
 
 from typing import Final
 
-# Life of one record, as seen from outside.
+# Attempt states, as clients see them.
 STARTING: Final = "starting"
 RUNNING: Final = "running"
 STOPPING: Final = "stopping"
 EXITED: Final = "exited"
 
-# Why a node ends an attempt, and so why it ended; the first reason counts.
+# Reasons for stopping an attempt. The first one becomes its exit reason.
 STOPPED: Final = "stopped"
-"""It was asked to."""
+"""A client requested the stop."""
 LEASE: Final = "lease"
 TIMEOUT: Final = "timeout"
 
-# Refusals.
+# Error codes of rejected requests.
 STALE_EPOCH: Final = "stale-epoch"
 EPOCH_BUSY: Final = "epoch-busy"
 SPEC_CHANGED: Final = "spec-changed"

@@ -1,7 +1,6 @@
-"""The sandboxer's part of the trace: events as JSON lines, in the standard library alone.
+"""A standard-library-only tracer that emits the same JSON lines as the cluster's tracer.
 
-Owns: the fields of DESIGN.md §10 and the clocks.  Must not know: files; lines go to the journal
-child, so that the sandboxer never waits for a disk.
+Lines are written by the journal's writer process, so the sandboxer never blocks on the disk.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ _HLC_COUNTER_BITS: Final = 16
 
 
 class Tracer:
-    """Makes trace lines.  `write` takes each finished line; None = tracing is off."""
+    """Format trace events and pass each line to `write`. Tracing is off if `write` is None."""
 
     def __init__(self, node: str, incarnation: str, write: Callable[[bytes], None] | None) -> None:
         self.node = node
@@ -53,7 +52,7 @@ class Tracer:
         return self._lamport, self._hlc
 
     def observe(self, lamport: Any, hlc: Any) -> None:
-        """Merge the clocks of a received message, with the limits of `cluster.trace.Tracer.observe`."""
+        """Merge the clocks of a received message, ignoring values that are implausibly far in the future."""
         if not (isinstance(lamport, int) and isinstance(hlc, int)):
             return
         limit_ms = time.time_ns() // 1_000_000 + _CLOCK_SKEW_MS_MAX
@@ -63,7 +62,7 @@ class Tracer:
 
 
 def meta_fields(node: str, revision: str) -> dict[str, Any]:
-    """Fields of the file's first line."""
+    """Return the fields of the trace's initial ``meta`` event."""
     return {
         "version": VERSION,
         "backend": "real",

@@ -1,15 +1,3 @@
-"""A workload's user namespace: root inside, a user that nobody else is outside.
-
-Owns: how its two processes make it together, and trying whether that works here.
-Must not know: which number is whose (`users`), what runs.
-
-It is entered last, when all that takes privileges is done, and it owns none of the other namespaces.  So a process
-that got back every capability in it could neither mount anything nor change its network.
-
-Only a process with privileges outside may write which number root inside is.  The init makes the namespace; the
-main process, which is still root, writes that for it and follows it in.  The sandboxer waits for neither.
-"""
-
 from __future__ import annotations
 
 import os
@@ -25,12 +13,12 @@ _INIT: Final = 1
 
 
 def make(meeting: Meeting) -> None:
-    """In the init: make the namespace, and become root in it once it is mapped.  Raises OSError."""
+    """In init: create the user namespace, wait for its UID map, and become root in it. Raises OSError."""
     try:
         linux.unshare(linux.CLONE_NEWUSER)
     except OSError as error:
         meeting.say(str(error).encode())
-        meeting.hear()  # with us the main process would be killed, before it can report
+        meeting.hear()  # wait: if init exits now, the main process dies before it can report
         raise
     meeting.say(_MADE)
     if meeting.hear() != _MAPPED:
@@ -39,7 +27,7 @@ def make(meeting: Meeting) -> None:
 
 
 def enter(meeting: Meeting, user: int) -> None:
-    """In the main process, which sees its init as process 1: map root to `user`, and become it.  Raises OSError."""
+    """In the main process: map root in init's user namespace to host `uid`, and join it. Raises OSError."""
     said = meeting.hear()
     if said != _MADE:
         raise OSError(said.decode(errors="replace") or "its init is gone")
@@ -53,14 +41,14 @@ def enter(meeting: Meeting, user: int) -> None:
 
 
 def _become_root() -> None:
-    """Root of the namespace that this process is in, with no other group."""
+    """Become root in the current user namespace, with no supplementary groups."""
     os.setgroups([])
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
 
 
 def works(user: int, directory: str) -> str:
-    """Try it with a directory below `directory`, in children of this process; "" or why it cannot be had."""
+    """Try a user namespace with a scratch directory under `directory`. Return an error message, or ""."""
     trial = os.path.join(os.path.realpath(directory), f"trial-{os.getpid()}")
     try:
         os.makedirs(trial)
@@ -93,7 +81,7 @@ def _try_inside(meeting: Meeting, user: int, trial: str) -> None:
     enter(meeting, user)
     os.mkdir(os.path.join(trial, "own"))
     if (os.getresuid(), os.getresgid()) != ((0, 0, 0), (0, 0, 0)):
-        raise OSError("root is somebody else in it")
+        raise OSError("the process is not root in its user namespace")
 
 
 def _be_init(meeting: Meeting) -> NoReturn:

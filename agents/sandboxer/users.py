@@ -1,14 +1,11 @@
-"""Which users workloads are outside: numbers of this node's own, one a workload.
+"""Allocate a distinct host UID to each workload, for its user namespace.
 
-Owns: the range, a block of it claimed on this machine, who has which number.
-Must not know: how a process becomes one of them (`user_namespace`), what runs.
+One UID is enough, because a process without capabilities can neither switch user nor chown a file. A UID stays
+allocated until the attempt's files are deleted.
 
-One number is enough for a workload: without capabilities it can never become another, nor give a file away.  Numbers
-go round a block, and a number is taken as long as anything of its workload is kept, so no two share one.
-
-A block is claimed by a file below `CLAIMS` that names its owner, and by a lock on it that the inits of all the
-node's workloads hold besides the sandboxer: the kernel drops it with the last of them, whoever is killed first.
-The next sandboxer of the directory knows its own block by the name in it and shares the lock.
+Each node claims a block of UIDs by locking a file under `CLAIMS_DIRECTORY`. Every workload's init also holds the lock,
+so the claim lasts until the sandboxer and all workloads are gone. A restarted sandboxer recognizes its block by the
+owner name in the file.
 """
 
 from __future__ import annotations
@@ -21,9 +18,9 @@ from typing import Final
 
 OFF: Final = "off"
 RANGE: Final = "1879048192:268304384"
-"""0x7000_0000 to 0x7FFD_FFFF: above all that shadow (up to 600,100,000) and systemd (up to 0x6FFF_FFFF) give out."""
+"""0x7000_0000 to 0x7FFD_FFFF: above the ranges of shadow (up to 600,100,000) and systemd (up to 0x6FFF_FFFF)."""
 BLOCK: Final = 8192
-"""Numbers a node: above the live and the kept attempts it can have."""
+"""UIDs per node. This exceeds the number of live and retained attempts that a node can have."""
 CLAIMS: Final = "/run/skerry/users"
 HIGHEST: Final = 0xFFFF_FFFE
 _RANGE: Final = re.compile(r"(\d{1,10}):(\d{1,10})\Z")
@@ -32,23 +29,23 @@ _TRIES_MAX: Final = 8
 
 
 class NoUsers(OSError):
-    """This node has no numbers to give to workloads."""
+    """No UID is available for workloads."""
 
 
 def parse_range(text: str) -> range:
-    """The numbers of the whole blocks in ``FIRST:COUNT``; blocks begin at multiples of `BLOCK`.  Raises NoUsers."""
+    """Parse ``FIRST:COUNT`` and shrink it to whole, aligned blocks. Raises UidsUnavailable."""
     match = _RANGE.match(text or RANGE)
     if match is None:
-        raise NoUsers(f"{text!r} is no range of users; one is FIRST:COUNT, such as {RANGE}")
+        raise NoUsers(f"{text!r} is not a UID range; use FIRST:COUNT, such as {RANGE}")
     first, count = int(match[1]), int(match[2])
     blocks = range(-(-first // BLOCK), (first + count) // BLOCK)
     if not blocks or blocks.start == 0 or first + count - 1 > HIGHEST:
-        raise NoUsers(f"{text} holds no {BLOCK} users from a multiple of {BLOCK} on, up to {HIGHEST}")
+        raise NoUsers(f"{text} must contain an aligned block of {BLOCK} UIDs between {BLOCK} and {HIGHEST}")
     return range(blocks.start * BLOCK, blocks.stop * BLOCK)
 
 
 class Users:
-    """The numbers of one node.  `lock`: descriptor of the claim, which inits keep open."""
+    """Allocate UIDs round-robin from one node's block. `lock` is the file descriptor of the block's claim."""
 
     def __init__(self, first: int, lock: int, claim: str) -> None:
         self.first = first
@@ -56,10 +53,10 @@ class Users:
         self._claim = claim
         self._taken: dict[str, int] = {}
         self._next = int.from_bytes(os.urandom(2)) % BLOCK
-        """From anywhere: what ended workloads left in /tmp is no newcomer's."""
+        """Starts at a random offset, so that a new workload is unlikely to own files that an old one left in /tmp."""
 
     def take(self, name: str) -> int:
-        """A number for attempt `name`.  Raises NoUsers."""
+        """Allocate a UID to attempt `name`. Raises UidsUnavailable."""
         used = set(self._taken.values())
         for step in range(BLOCK):
             user = self.first + (self._next + step) % BLOCK
@@ -67,18 +64,18 @@ class Users:
                 self._next = (user - self.first + 1) % BLOCK
                 self._taken[name] = user
                 return user
-        raise NoUsers(f"all {BLOCK} users of this node's workloads are in use")
+        raise NoUsers(f"all {BLOCK} workload UIDs of this node are in use")
 
     def adopt(self, name: str, user: int) -> None:
-        """Attempt `name` has this number from an earlier sandboxer."""
+        """Record the UID that an earlier sandboxer allocated to attempt `name`."""
         self._taken[name] = user
 
     def free(self, name: str) -> None:
-        """Nothing of attempt `name` is left; unknown is fine."""
+        """Free the UID of attempt `name`, if it has one."""
         self._taken.pop(name, None)
 
     def close(self) -> None:
-        """Give the block back, unless a workload of an earlier sandboxer has it still."""
+        """Release the block, unless a workload still holds its lock."""
         with contextlib.suppress(OSError):
             fcntl.flock(self.lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.unlink(self._claim)
@@ -88,7 +85,7 @@ class Users:
 
 
 def claim(numbers: range, owner: str, directory: str = CLAIMS) -> Users:
-    """A block that no other node of this machine has, or the one that `owner` has already.  Raises OSError."""
+    """Claim the block that `owner` already holds, or else a random free one. Raises OSError."""
     blocks = range(numbers.start // BLOCK, numbers.stop // BLOCK)
     start = int.from_bytes(os.urandom(4)) % len(blocks)
     anywhere = (blocks[(start + step) % len(blocks)] for step in range(len(blocks)))
@@ -97,11 +94,11 @@ def claim(numbers: range, owner: str, directory: str = CLAIMS) -> Users:
         lock = _lock(path, owner)
         if lock >= 0:
             return Users(block * BLOCK, lock, path)
-    raise NoUsers(f"other nodes of this machine have all users from {numbers.start} to {numbers.stop - 1}")
+    raise NoUsers(f"other nodes on this machine have claimed all UIDs from {numbers.start} to {numbers.stop - 1}")
 
 
 def _owned(directory: str, owner: str, blocks: range) -> list[int]:
-    """Blocks in whose files `owner` is named."""
+    """Return the blocks whose claim files name `owner`."""
     found = []
     with contextlib.suppress(FileNotFoundError):
         for name in sorted(os.listdir(directory)):
@@ -112,16 +109,16 @@ def _owned(directory: str, owner: str, blocks: range) -> list[int]:
 
 
 def _lock(path: str, owner: str) -> int:
-    """Hold a block's file, if it is free or `owner`'s: its descriptor, or -1.  Raises OSError.
+    """Lock a block's claim file if it is free or belongs to `owner`. Return the fd, or -1. Raises OSError.
 
-    Who finds it free writes its name under an exclusive lock, then shares the lock.  The name is looked at last:
-    somebody else may have done the same in between.
+    The owner name is written under an exclusive lock, which is then downgraded to a shared one. The downgrade is not
+    atomic, so the name is checked afterwards.
     """
     for _ in range(_TRIES_MAX):
         os.makedirs(os.path.dirname(path), mode=0o755, exist_ok=True)
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        except FileNotFoundError:  # its directory was just given back
+        except FileNotFoundError:  # another sandboxer just removed the directory
             continue
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,11 +1,7 @@
-"""Deliberate bugs for the live system: proof that the checkers see what they claim to see.
+"""Mutations: deliberate bugs that prove the checkers catch what they claim to catch.
 
-Owns: putting a break in force at the start of a process, or around a simulated world.
-Must not know: checkers, scenarios, traces; and they must not know this package (an import contract).
-
-A break replaces exactly one production function, of a module or of a class, by name.  Nothing in production knows of
-it.
-A function of a module is called through that module, or from within it, or a break of it would not be seen.
+A mutation monkeypatches exactly one production function or method. Neither production code nor the checkers import this
+package. A module-level function is replaced only for callers that look it up in the patched module.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ from chaos.errors import BreakUnknown
 from cluster.trace import PROCESS_META
 
 LIVE_ROLES = ("replica", "agent")
-"""Processes that can be started with a break; a sandboxer loads nothing of ours but itself."""
+"""Process roles that can start with a mutation. The sandboxer cannot, because it imports no other package."""
 
 log = structlog.get_logger(__name__)
 
@@ -32,22 +28,22 @@ BREAKS: dict[str, Break] = {each.name: each for each in ALL}
 
 
 def find_breaks(names: Iterable[str]) -> list[Break]:
-    """The breaks of these names.
+    """Look up mutations by name.
 
     Raises:
-        BreakUnknown: there is no break of that name.
+        BreakUnknown: A name is unknown.
     """
     found = []
     for name in dict.fromkeys(names):
         if name not in BREAKS:
             near = "".join(f"did you mean {each}? " for each in difflib.get_close_matches(name, BREAKS, n=1))
-            raise BreakUnknown(f"there is no break {name!r}", hint=f"{near}`skerry sim breaks` lists them")
+            raise BreakUnknown(f"there is no mutation {name!r}", hint=f"{near}`skerry sim breaks` lists them")
         found.append(BREAKS[name])
     return found
 
 
 def place_of(each: Break) -> tuple[Any, str]:
-    """(module or class, name) of what a break replaces."""
+    """Return the (module or class, attribute name) that a mutation replaces."""
     owner: Any = importlib.import_module(each.module)
     *classes, name = each.function.split(".")
     for inner in classes:
@@ -57,15 +53,15 @@ def place_of(each: Break) -> tuple[Any, str]:
 
 
 def break_process(names: Iterable[str], role: str) -> list[Break]:
-    """Put the breaks that concern a process of this role in force; loud in its log and in its trace's meta.
+    """Apply mutations to this process permanently, and record them in its log and trace metadata.
 
     Raises:
-        BreakUnknown: no such break, or none of this role.
+        BreakUnknown: A mutation is unknown or belongs to another role.
     """
     wanted = find_breaks(names)
     for each in wanted:
         if each.role != role:
-            raise BreakUnknown(f"the break {each.name} is one of {each.role}s, not of {role}s")
+            raise BreakUnknown(f"the mutation {each.name} applies to {each.role}s, not to {role}s")
         owner, name = place_of(each)
         setattr(owner, name, each.replacement)
         log.warning("DELIBERATELY BROKEN", broken=each.name, replaces=f"{each.module}.{each.function}", why=each.lesson)
@@ -76,10 +72,10 @@ def break_process(names: Iterable[str], role: str) -> list[Break]:
 
 @contextmanager
 def in_force(names: Iterable[str]) -> Iterator[None]:
-    """Put breaks of any role in force, and take them back at the end: for simulated processes, which share one.
+    """Apply mutations of any role for the duration of the block. Used by the simulator and tests.
 
     Raises:
-        BreakUnknown: no such break.
+        BreakUnknown: A name is unknown.
     """
     wanted = find_breaks(names)
     replaced = []

@@ -1,4 +1,4 @@
-"""Deliberate bugs of leases: the leader's table and the node's deadline."""
+"""Mutations of node leases, agents and sandboxers."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from scheduler.renewals import RenewCall, RenewReply
 from scheduler.session import HeartbeatConfirmed
 
 FAR_NS = 3_000 * 1_000_000_000
-"""Below the hour that the sandboxer takes for a deadline at most."""
+"""Just below one hour, the furthest deadline that the sandboxer accepts."""
 
 _confirmed = Agent.confirmed
 
 
 def far_deadline_ns(sent_ns: int, lease_ns: int) -> int:
-    """`no-fencing`: the deadline is so far away that nobody is fenced while anybody watches."""
+    """`no-fencing`: set the lease deadline so far ahead that no workload is ever fenced."""
     return sent_ns + max(lease_ns, FAR_NS)
 
 
 def confirmed_now(self: Agent, message: HeartbeatConfirmed, sent_ns: int) -> None:
-    """`deadline-from-receipt`: the lease is counted from when its confirmation came."""
+    """`deadline-from-receipt`: count the lease from the confirmation's arrival, not from the request."""
     _confirmed(self, message, self.now_ns())
 
 
 def found_without_grace(self: LeaseTable, known: Registered) -> None:
-    """`no-grace-after-election`: a new leader gives nodes no time to find it."""
+    """`no-grace-after-election`: a new leader gives nodes no grace period to reconnect."""
     self._entries[known.node] = _Entry(known, self._elected_ns, 0, self._elected_ns)
 
 
 async def renew_without_round(self: LeaseKeeper, call: RenewCall) -> RenewReply:
-    """`renewal-without-quorum-round`: the leader asks nobody whether it still leads."""
+    """`renewal-without-quorum-round`: renew leases without confirming leadership with a quorum."""
     table = self._reigning()
     now_ns = self._now_ns()
     noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in call.renewals]
@@ -45,12 +45,12 @@ async def renew_without_round(self: LeaseKeeper, call: RenewCall) -> RenewReply:
 
 
 def may_run_without_looking(lease: Lease, on_disconnect: str, registration: int, now_ns: int) -> bool:
-    """`late-start-past-deadline`: a start is checked against the registration, and not against the time."""
+    """`late-start-past-deadline`: check a start against the registration but not the lease deadline."""
     return on_disconnect != STOP or registration == lease.registration
 
 
 class _WallClock:
-    """The wall clock, read as if it never jumped: set by the true one when it is first asked."""
+    """The wall clock, offset to match the monotonic clock at creation. It jumps when the wall clock does."""
 
     def __init__(self, clock: Clock) -> None:
         self._ahead_ns = time.time_ns() - clock.now_ns()
@@ -63,7 +63,7 @@ _walls: dict[int, tuple[Clock, _WallClock]] = {}
 
 
 def wall_ns(clock: Clock) -> int:
-    """`lease-on-wall-clock`: renewals and deadlines are counted on a clock that people and servers set."""
+    """`lease-on-wall-clock`: measure renewals and deadlines on the wall clock."""
     if id(clock) not in _walls:
         _walls[id(clock)] = (clock, _WallClock(clock))
     return _walls[id(clock)][1].now_ns()

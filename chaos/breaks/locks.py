@@ -1,5 +1,3 @@
-"""Deliberate bugs of client sessions and locks (scheduler.state.clients, scheduler.state.locks)."""
-
 from __future__ import annotations
 
 from scheduler.commands import ReleaseLock
@@ -12,14 +10,14 @@ _advance = State.advance
 
 
 def advance_and_forget(self: State, index: int, term: int) -> None:
-    """`lost-sessions`: what sessions were answered is kept by their leader, and gone with it."""
+    """`lost-sessions`: forget the cached responses of client sessions when the leader changes."""
     if term > self.term:
         self.books.clients.answers = SessionTable().answers
     _advance(self, index, term)
 
 
 def release_for_anybody(locks: LockTable, index: int, session: str, command: ReleaseLock) -> LockResult:
-    """`release-by-anybody`: whoever releases a lock frees it."""
+    """`release-by-non-holder`: let any session release a lock."""
     row = locks.get(command.lock)
     if row is None:
         return LockResult(index=index, lock=command.lock, code="lock-not-held", message="it is free")

@@ -1,5 +1,3 @@
-"""Deliberate bugs of nodes: what is stopped, who is believed to run, how it is told to have ended (agents)."""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -18,7 +16,7 @@ _order_stop = Core._order_stop
 
 
 def stops_of(wanted: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[str, int], StopOrder]:
-    """`absence-stops`: what lives on the node and is in no set is stopped."""
+    """`stop-unlisted-allocations`: stop every running attempt that the desired state does not list."""
     stops = {(order.allocation, order.epoch): order for order in wanted.stops}
     named = {(item.allocation, item.epoch) for item in wanted.assignments}
     for key in live:
@@ -28,12 +26,12 @@ def stops_of(wanted: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[s
 
 
 def judged_by_number(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
-    """`pid-reuse`: whoever has the number now is taken for the process that had it."""
+    """`pid-reuse`: identify a process by its PID alone."""
     return Verdict.GONE if stat is None else Verdict.OURS
 
 
 def exit_as_success(attempt: Attempt) -> dict[str, Any]:
-    """`invented-exit-status`: what nobody saw is told as an exit with 0."""
+    """`invented-exit-status`: report an unknown exit status as 0."""
     fields = _exit_fields(attempt)
     if not fields["status_known"] and fields["reason"] != "start-failed":
         fields |= {"code": 0, "status_known": True}
@@ -41,5 +39,5 @@ def exit_as_success(attempt: Attempt) -> dict[str, Any]:
 
 
 def order_stop_at_once(self: Core, attempt: Attempt, grace_ms: int, now_ns: int, why: str = STOPPED) -> list[Effect]:
-    """`killed-at-once`: whoever is told to stop is killed in the same moment."""
+    """`kill-without-grace`: kill workloads without a grace period."""
     return _order_stop(self, attempt, 0, now_ns, why)

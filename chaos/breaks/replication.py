@@ -1,5 +1,3 @@
-"""Deliberate bugs of replication, snapshots and applying (raft.replication, raft.follower, raft.state)."""
-
 from __future__ import annotations
 
 from msgspec.structs import replace
@@ -21,7 +19,7 @@ _on_append = on_append
 
 
 def advance_commit(self: Replication) -> None:
-    """`commit-earlier-term-by-count`: copies are counted, whatever term the entry is of (Figure 8)."""
+    """`commit-earlier-term-by-count`: commit entries of earlier terms by counting replicas (Figure 8)."""
     state = self._state
     held = {progress.store: progress.match for progress in state.progress.values()}
     held[state.config.store_id] = state.durability.index
@@ -32,13 +30,13 @@ def advance_commit(self: Replication) -> None:
 
 
 def send(self: State, to: str, message: Message, *, after_persist: bool = False) -> None:
-    """`ack-before-sync`: nothing waits for the disk."""
+    """`ack-before-sync`: send messages without waiting for the disk."""
     _send(self, to, message, after_persist=after_persist)
     self.effects[-1] = Send(to, message, after_persist=False)
 
 
 def on_append_committing_all(state: State, sender: str, message: Append) -> None:
-    """`commit-beyond-match`: what follows the message's last entry here is taken for the leader's, too."""
+    """`commit-beyond-match`: a follower commits entries beyond those that the Append verified."""
     _on_append(state, sender, message)
     index = min(message.commit_index, state.log.last_index)
     if state.log.matches(message.prev_index, message.prev_term) and index > state.commit_index:
@@ -46,23 +44,23 @@ def on_append_committing_all(state: State, sender: str, message: Append) -> None
 
 
 def taken_for_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
-    """`corruption-cut-as-torn`: whatever does not read back is thought to be a write that a crash cut short."""
+    """`corruption-cut-as-torn`: treat any corruption as a torn last write and truncate the log there."""
 
 
 def conflict_without_hint(state: State, message: Append) -> AppendReply:
-    """`lost-conflict-hint`: the refusal names no term, so the leader goes back one entry at a time."""
+    """`lost-conflict-hint`: omit the conflicting term, so that the leader backs up one entry at a time."""
     return AppendReply(state.term, False, message.prev_index, 0, message.prev_index, message.sequence)
 
 
 def describe_without_voters(self: Core, index: int) -> SnapshotHeader:
-    """`snapshot-without-configuration`: who votes is not in the snapshot."""
+    """`snapshot-without-configuration`: leave the real voters out of the snapshot."""
     header = _describe(self, index)
     configuration = self.configuration
-    assert configuration is not None, "who has applied something has a configuration"
+    assert configuration is not None, "a replica that applied entries has a configuration"
     nobody = Configuration(configuration.cluster_id, configuration.generation, {"n0": "0" * 32})
     return replace(header, configuration=encode_configuration(nobody))
 
 
 def incoming_half(configuration: Configuration) -> Halves:
-    """`wrong-joint-quorum`: while two configurations overlap, only the new voters are asked."""
+    """`wrong-joint-quorum`: require only a majority of the new voters in a joint configuration."""
     return _halves(configuration)[:1]

@@ -1,4 +1,4 @@
-"""Deliberate bugs of the replicated state: placing, reports, owners, applying (scheduler.state, cluster.ring)."""
+"""Mutations of the scheduler's replicated state: plan checks, status reports, rollouts, locks and sharding."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from scheduler.commands import AllocationStatus, Command, Placement
 from scheduler.state.allocations import IS_STOPPABLE, AttemptTable
 from scheduler.state.books import Books
 from scheduler.state.columns import Int64s
-from scheduler.state.evicting import _ends
+from scheduler.state.evicting import _eviction_deadlines
 from scheduler.state.jobs import JobRecord
-from scheduler.state.planning import Fault, job_fault
+from scheduler.state.planning import check_job
+from scheduler.state.preempting import Fault
 from scheduler.state.results import JobResult, Result
 from scheduler.state.state import State
 
@@ -26,7 +27,7 @@ _note_started = Books.note_started
 def node_fault_unchecked(
     books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
 ) -> Fault | None:
-    """`plan-not-rechecked`: what the decider saw is believed, however old it is."""
+    """`plan-not-rechecked`: commit a placement without rechecking the node's capacity."""
     known = placement.node in books.nodes.slot_of
     taken = known and any(books.nodes.slot_of[placement.node] in books.nodes.port_holders.get(p, ()) for p in job.ports)
     return None if known and not taken else ("no-such-node", "the node is not registered")
@@ -35,20 +36,20 @@ def node_fault_unchecked(
 def spare_unchecked(
     books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
 ) -> Placement | None:
-    """`spare-not-rechecked`: the first spare is taken for free because the decider saw it so."""
-    if job_fault(books, job, ordinal, placement) is not None:
+    """`spare-not-rechecked`: use the first fallback node without rechecking its capacity."""
+    if check_job(books, job, ordinal, placement) is not None:
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
     return next((other for other in others if node_fault_unchecked(books, job, ordinal, other) is None), None)
 
 
 def quota_unchecked(books: Books, job: JobRecord) -> Fault | None:
-    """`quota-not-rechecked`: the decider has counted, and nobody counts again."""
+    """`quota-not-rechecked`: commit a placement without rechecking the quota."""
     return None
 
 
 def gang_unchecked(books: Books, job: JobRecord, members: object, fault: object) -> Fault | None:
-    """`gang-not-rechecked`: what the decider saw room for is believed to fit together still."""
+    """`gang-not-rechecked`: commit a gang without rechecking that all its members fit."""
     return None
 
 
@@ -58,17 +59,17 @@ def stopping_members_ignored(self: Books, job: JobRecord) -> bool:
 
 
 def budget_fault_unchecked(books: Books, *placements: Placement) -> Fault | None:
-    """`budget-not-rechecked`: what the decider saw running is believed to run still."""
+    """`budget-not-rechecked`: commit a preemption without rechecking the disruption budget."""
     return None
 
 
 def owner_fault_unchecked(books: Books, placement: Placement, ring_epoch: int) -> Fault | None:
-    """`stale-owner-accepted`: a plan for a node that is another replica's by now is taken."""
+    """`stale-owner-accepted`: accept a plan for a node whose shard has moved to another replica."""
     return None
 
 
 def capacity_freed_at_once(self: Books, rows: Int64s, index: int) -> None:
-    """`capacity-freed-at-stop`: the order to stop gives the room back, while the workload still runs."""
+    """`capacity-freed-at-stop`: free capacity when a stop is ordered, while the workload still runs."""
     leaving = rows[IS_STOPPABLE[self.attempts.states(rows)]] if len(rows) else rows
     _order_stop_rows(self, rows, index)
     attempts = self.attempts
@@ -79,7 +80,7 @@ def capacity_freed_at_once(self: Books, rows: Int64s, index: int) -> None:
 
 
 def always_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
-    """`status-out-of-order`: a report counts whenever it comes."""
+    """`status-out-of-order`: accept every status report, even a stale one."""
     return True
 
 
@@ -94,22 +95,22 @@ _counted: WeakKeyDictionary[Books, int] = WeakKeyDictionary()
 
 
 def note_every_other_start(self: Books, row: int, time_ms: int) -> None:
-    """`nondeterministic-apply`: a counter decides that is in no snapshot, so who restores one decides otherwise."""
+    """`nondeterministic-apply`: depend on a counter that is not in snapshots, so restored replicas diverge."""
     number = _counted[self] = _counted.get(self, 0) + 1
     _note_started(self, row, time_ms if number % 2 else time_ms + 1)
 
 
 def owner_by_remainder(self: Ring, key: str) -> str | None:
-    """`ring-moves-foreign-keys`: the hash modulo the number of owners, so nearly all keys move with each change."""
+    """`modulo-sharding`: shard by hash modulo the owner count, so nearly all keys move on each change."""
     return self.owners[position(key) % len(self.owners)] if self.owners else None
 
 
 def ends_from_the_start(books: Books, slot: int) -> Iterator[tuple[int, int]]:
-    """`tolerated-from-the-start`: the time counts from when the work was placed, whenever the taint came."""
-    for row, _ in _ends(books, slot):
+    """`toleration-from-placement`: count a toleration from the placement, not from when the taint was added."""
+    for row, _ in _eviction_deadlines(books, slot):
         yield row, books.attempts.placed_ms[row] + 1000 * books.job_of(row).spec.stays_s
 
 
 def any_version(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
-    """`version-not-compared`: whichever version a change was made for, it is made."""
+    """`no-version-check`: apply a conditional update without checking the expected version."""
     return None

@@ -1,7 +1,4 @@
-"""The list of deliberate bugs: what each replaces, what it teaches, and the invariant that must find it.
-
-Owns: the list.  Must not know: how a break is put in force (`chaos.breaks`), or how an invariant is checked.
-"""
+"""The list of all mutations, with the function that each replaces and the checker that must catch it."""
 
 from __future__ import annotations
 
@@ -16,8 +13,11 @@ from chaos.breaks import elections, leases, locks, nodes, replication, rollouts,
 class Break(Struct, frozen=True):
     """One deliberate bug.
 
-    `role`: the kind of process it lives in.  `function`: in `module`, a class's as `Class.method`.
-    `checker`: the invariant that must find it.
+    Attributes:
+        lesson: Why the correct behaviour matters.
+        role: The kind of process that it applies to.
+        module, function: The function to replace. A method is written as `Class.method`.
+        checker: The checker that must catch it.
     """
 
     name: str
@@ -34,58 +34,58 @@ _REPLICA, _AGENT, _SANDBOXER = "replica", "agent", "sandboxer"
 ALL = (
     Break(
         "double-vote",
-        "a voter that votes twice in a term lets two majorities meet in it, and each elects its own leader",
+        "a voter that votes twice in one term can help elect two leaders",
         _REPLICA, "raft.election", "Elections.answer_vote", elections.answer_vote, "election-safety",
     ),
     Break(
-        "votes-for-the-longer-log",
-        "a leader that was cut off may have the longest log, and lack what the others have committed since",
+        "vote-by-log-length",
+        "a partitioned leader may have the longest log and still lack entries that were committed since",
         _REPLICA, "raft.election", "Elections._is_up_to_date", elections.is_at_least_as_long, "votes-up-to-date",
     ),
     Break(
         "vote-not-persisted",
-        "a vote that a crash forgets can be given again to another candidate of the same term",
-        _REPLICA, "raft.store.log_store", "LogStore._append_frame", elections.append_frame, "votes-kept",
+        "a vote lost in a crash can be cast again for another candidate in the same term",
+        _REPLICA, "raft.store.log_store", "LogStore._append_frame", elections.append_frame, "vote-durability",
     ),
     Break(
         "no-pre-vote",
-        "a replica that returns with a higher term deposes a leader that did nothing wrong",
+        "a replica that returns with a higher term deposes a healthy leader",
         _REPLICA, "raft.election", "Elections.timeout", elections.timeout, "no-healthy-leader-deposed",
     ),
     Break(
         "no-check-quorum",
-        "a leader that nobody hears keeps its callers waiting for commits that cannot come",
+        "a partitioned leader keeps its clients waiting for commits that cannot happen",
         _REPLICA, "raft.replication", "Replication.check_office", elections.check_office, "cut-off-leader-steps-down",
     ),
     Break(
         "transfer-to-lagging-member",
-        "a successor that lacks entries is not elected, and deposes its leader by trying",
-        _REPLICA, "raft.transfer", "Transfer._tell", elections.tell_who_lacks_most, "successor-has-the-log",
+        "a transfer target that lacks entries cannot win, but deposes the leader by trying",
+        _REPLICA, "raft.transfer", "Transfer._tell", elections.tell_who_lacks_most, "transfer-target-caught-up",
     ),
     Break(
-        "loyal-to-the-old-leader",
-        "voters protect a leader from others, and not from the successor that it has chosen itself",
-        _REPLICA, "raft.election", "Elections._sticks", elections.sticks_to_the_end, "successor-has-the-votes",
+        "sticky-during-transfer",
+        "leader stickiness must not block the successor that the leader itself chose",
+        _REPLICA, "raft.election", "Elections._sticks", elections.sticks_to_the_end, "transfer-overrides-stickiness",
     ),
     Break(
         "stale-lease-read",
-        "a leader may answer reads alone for a while after its last write; who commits meanwhile makes its answers old",
-        _REPLICA, "raft.leases", "Leases.take_office", elections.take_office_at_once, "old-lease-waited-out",
+        "if a new leader commits before the old leader's lease expires, the old leader serves stale reads",
+        _REPLICA, "raft.leases", "Leases.take_office", elections.take_office_at_once, "leader-lease-wait",
     ),
     Break(
-        "reads-after-handing-over",
-        "a leader that has told its successor not to wait must not answer alone any more: that one commits at once",
+        "lease-read-after-transfer",
+        "after releasing its lease a leader must stop serving lease reads, because its successor commits at once",
         _REPLICA, "raft.leases", "Leases.lasts", elections.lasts_after_handing_over, "no-stale-read",
     ),
     Break(
         "corruption-cut-as-torn",
-        "a frame that rotted was complete once; cutting the log there takes back votes and acknowledgements",
-        _REPLICA, "raft.store.recovery", "_refuse_unless_torn", replication.taken_for_torn, "committed-kept",
+        "a corrupt frame was once complete; truncating the log there loses votes and acknowledged entries",
+        _REPLICA, "raft.store.recovery", "_refuse_unless_torn", replication.taken_for_torn, "commit-durability",
     ),
     Break(
         "wiped-replica-votes",
-        "a lost disk has forgotten its votes and its acknowledgements: under its old id it breaks both promises",
-        _REPLICA, "raft.store.log_store", "new_identity", elections.identity_of_the_node, "votes-kept",
+        "a wiped disk has lost its votes and acknowledged entries, so it must not return under its old store id",
+        _REPLICA, "raft.store.log_store", "new_identity", elections.identity_of_the_node, "vote-durability",
     ),
     Break(
         "commit-earlier-term-by-count",
@@ -94,132 +94,133 @@ ALL = (
     ),
     Break(
         "commit-beyond-match",
-        "a leader's commit index says nothing of entries that its message has not compared: they may be another's",
+        "the leader's commit index does not cover entries that its Append did not verify",
         _REPLICA, "raft.core", "on_append", replication.on_append_committing_all, "log-matching",
     ),
     Break(
         "wrong-joint-quorum",
-        "a majority of the new voters and one of the old ones may share nobody: a change of members needs both",
+        "majorities of the old and the new voters may not overlap, so a membership change needs both",
         _REPLICA, "raft.state", "halves", replication.incoming_half, "commit-by-quorum",
     ),
     Break(
         "ack-before-sync",
-        "what is acknowledged before it is on disk counts towards a majority that a power cut dissolves",
+        "an entry acknowledged before it is on disk counts towards a commit, and can be lost in a power cut",
         _REPLICA, "raft.state", "State.send", replication.send, "commit-by-quorum",
     ),
     Break(
         "truncate-committed",
-        "an entry may be committed though a replica has not heard so; only a leader's conflicting one removes it",
+        "an entry may be committed without a replica knowing; only a conflict with the leader may remove it",
         _REPLICA, "raft.election", "Elections.lead", elections.lead_from_the_known, "leader-completeness",
     ),
     Break(
         "lost-conflict-hint",
-        "without the conflicting term a leader asks once an entry, and who was cut off for long returns late",
+        "without the conflict hint the leader needs one round trip per entry, so a lagging follower catches up slowly",
         _REPLICA, "raft.follower", "_conflict", replication.conflict_without_hint, "bounded-catch-up",
     ),
     Break(
         "snapshot-without-configuration",
-        "the entries that said who votes are compacted away; a snapshot that does not say it leaves nobody to ask",
-        _REPLICA, "raft.core", "Core.describe_snapshot", replication.describe_without_voters, "configuration-kept",
+        "configuration entries are compacted away, so the snapshot must record the voters",
+        _REPLICA, "raft.core", "Core.describe_snapshot", replication.describe_without_voters, "configuration-agreement",
     ),
     Break(
         "apply-twice",
-        "an entry takes effect once; a second time it meets its own effects",
+        "commands are not idempotent, so each entry must be applied exactly once",
         _REPLICA, "scheduler.state.state", "State._apply", state.apply_twice, "applied-once",
     ),
     Break(
         "nondeterministic-apply",
-        "what decides and is not in the replicated state makes different states of the same log",
+        "if applying depends on anything outside the replicated state, the same log gives different states",
         _REPLICA, "scheduler.state.books", "Books.note_started", state.note_every_other_start, "equal-digests",
     ),
     Break(
         "plan-not-rechecked",
-        "plans are made on an older state; only the check at commit keeps nodes from being overfilled",
-        _REPLICA, "scheduler.state.planning", "node_fault", state.node_fault_unchecked, "capacity",
+        "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
+        _REPLICA, "scheduler.state.planning", "check_node", state.node_fault_unchecked, "capacity",
     ),
     Break(
         "spare-not-rechecked",
-        "a second choice is as old as the first: what took the room on one node may have taken it on the other",
-        _REPLICA, "scheduler.state.planning", "spare_for", state.spare_unchecked, "capacity",
+        "a fallback node was chosen on the same stale state as the first choice, and may be full too",
+        _REPLICA, "scheduler.state.planning", "find_fallback", state.spare_unchecked, "capacity",
     ),
     Break(
         "quota-not-rechecked",
-        "two replicas that each see room under a quota fill it twice; who commits has to count again",
-        _REPLICA, "scheduler.state.planning", "quota_fault", state.quota_unchecked, "quota",
+        "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
+        _REPLICA, "scheduler.state.planning", "check_quota", state.quota_unchecked, "quota",
     ),
     Break(
         "gang-not-rechecked",
-        "half a gang holds what another one waits for; only at commit is it known whether all of it still fits",
-        _REPLICA, "scheduler.state.planning", "gang_fault", state.gang_unchecked, "gangs-whole",
+        "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
+        _REPLICA, "scheduler.state.planning", "check_gang", state.gang_unchecked, "gang-atomicity",
     ),
     Break(
         "gang-restarts-piecemeal",
         "members of a requeued gang exit one by one; placing the first ones early makes the gang partial again",
-        _REPLICA, "scheduler.state.books", "Books.has_stopping_member", state.stopping_members_ignored, "gangs-whole",
+        _REPLICA, "scheduler.state.books", "Books.has_stopping_member", state.stopping_members_ignored,
+        "gang-atomicity",
     ),
     Break(
         "budget-not-rechecked",
-        "two plans that each stop one allocation of a job may together leave too few; only the log's order tells",
-        _REPLICA, "scheduler.state.preempting", "budget_fault", state.budget_fault_unchecked, "budgets-kept",
+        "two plans that each preempt one allocation of a job can together exceed its disruption budget",
+        _REPLICA, "scheduler.state.preempting", "check_budgets", state.budget_fault_unchecked, "disruption-budget",
     ),
     Break(
-        "ready-by-the-clock",
-        "what runs is at work, whatever a clock says; a submission stamped too early would replace all of it at once",
-        _REPLICA, "scheduler.state.rolling", "next_step", rollouts.next_step_by_the_clock, "rollouts-gradual",
+        "readiness-by-wall-clock",
+        "running allocations must count despite clock skew, or a rollout replaces them all at once",
+        _REPLICA, "scheduler.state.rolling", "next_step", rollouts.next_step_by_the_clock, "rollout-limits",
     ),
     Break(
         "rollback-to-previous",
         "after two bad releases in a row, the previous revision is broken too",
-        _REPLICA, "scheduler.state.rolling", "rollback_target", rollouts.previous_revision, "rollouts-gradual",
+        _REPLICA, "scheduler.state.rolling", "rollback_target", rollouts.previous_revision, "rollout-limits",
     ),
     Break(
-        "tolerated-from-the-start",
-        "how long a taint is tolerated counts from when it came; else all that has run for long has to leave at once",
-        _REPLICA, "scheduler.state.evicting", "_ends", state.ends_from_the_start, "stays-as-tolerated",
+        "toleration-from-placement",
+        "a toleration counts from when the taint was added; else long-running allocations are evicted at once",
+        _REPLICA, "scheduler.state.evicting", "_eviction_deadlines", state.ends_from_the_start, "toleration-seconds",
     ),
     Break(
-        "version-not-compared",
-        "two programs that change what they have read undo each other's change, unless it is for the version they saw",
+        "no-version-check",
+        "without a version check, two clients doing read-modify-write overwrite each other's changes",
         _REPLICA, "scheduler.state.submission", "_version_conflict", state.any_version, "linearizable",
     ),
     Break(
         "stale-owner-accepted",
-        "a decider that lost a node's arc meanwhile must not place on it any more",
-        _REPLICA, "scheduler.state.planning", "_owner_fault", state.owner_fault_unchecked, "no-stale-owner",
+        "a replica that no longer owns a node's shard must not place allocations on it",
+        _REPLICA, "scheduler.state.planning", "_check_shard_owner", state.owner_fault_unchecked, "no-stale-owner",
     ),
     Break(
         "capacity-freed-at-stop",
-        "a workload that was told to stop still uses what it has, until its node says that it ended",
+        "a stopping workload uses its resources until its node reports that it exited",
         _REPLICA, "scheduler.state.books", "Books.order_stop_rows", state.capacity_freed_at_once, "capacity",
     ),
     Break(
         "status-out-of-order",
-        "reports are repeated and overtake each other; an old one must not undo a newer one",
+        "status reports can be duplicated and reordered; an old one must not undo a newer one",
         _REPLICA, "scheduler.state.reporting", "is_news", state.always_news, "status-in-order",
     ),
     Break(
-        "ring-moves-foreign-keys",
-        "with consistent hashing a change of owners moves keys from and to the one that changed, and no others",
-        _REPLICA, "cluster.ring", "Ring.owner", state.owner_by_remainder, "ring-moves-little",
+        "modulo-sharding",
+        "with consistent hashing, adding or removing an owner moves only that owner's keys",
+        _REPLICA, "cluster.ring", "Ring.owner", state.owner_by_remainder, "minimal-shard-movement",
     ),
     Break(
         "no-grace-after-election",
-        "a new leader has heard of no renewal yet; nodes need time to find it before their silence means anything",
-        _REPLICA, "scheduler.leases", "LeaseTable.found", leases.found_without_grace, "no-early-loss",
+        "a new leader has seen no renewals yet, so nodes need time to reconnect before they are declared lost",
+        _REPLICA, "scheduler.leases", "LeaseTable.found", leases.found_without_grace, "no-early-node-loss",
     ),
     Break(
         "renewal-without-quorum-round",
-        "a deposed leader that grants leases by itself keeps alive what its successor has declared lost",
+        "a deposed leader that renews leases on its own keeps nodes running that its successor declared lost",
         _REPLICA, "scheduler.lease_keeper", "LeaseKeeper.renew", leases.renew_without_round, "lease-by-quorum",
     ),
     Break(
         "lost-sessions",
-        "a request asked again after a change of leader is a new one to whoever forgot its answer",
+        "if a new leader forgets cached responses, a retried request is executed twice",
         _REPLICA, "scheduler.state.state", "State.advance", locks.advance_and_forget, "session-request-once",
     ),
     Break(
-        "release-by-anybody",
-        "a program that cleans up after its lock has run out frees the lock of the next holder",
+        "release-by-non-holder",
+        "a client that releases a lock after losing it would free the next holder's lock",
         _REPLICA, "scheduler.state.locks", "release", locks.release_for_anybody, "locks-linearizable",
     ),
     Break(
@@ -229,37 +230,37 @@ ALL = (
     ),
     Break(
         "deadline-from-receipt",
-        "a confirmation may be long on its way; the leader's patience began when it got the renewal",
-        _AGENT, "agents.agent", "Agent.confirmed", leases.confirmed_now, "lease-from-send",
+        "a confirmation can be delayed, but the leader counts the lease from when it received the renewal",
+        _AGENT, "agents.agent", "Agent.confirmed", leases.confirmed_now, "lease-starts-at-send",
     ),
     Break(
         "lease-on-wall-clock",
-        "people and time servers set the wall clock, and with it they would move the end of a lease",
-        _AGENT, "agents.lease", "now_ns", leases.wall_ns, "lease-from-send",
+        "operators and NTP can step the wall clock, which would move the lease deadline",
+        _AGENT, "agents.lease", "now_ns", leases.wall_ns, "lease-starts-at-send",
     ),
     Break(
-        "absence-stops",
-        "what a desired set does not name is stopped, as if absence were an order",
-        _AGENT, "agents.reconcile", "stops_of", nodes.stops_of, "absence-never-stops",
+        "stop-unlisted-allocations",
+        "an allocation missing from the desired state must keep running until it is explicitly stopped",
+        _AGENT, "agents.reconcile", "stops_of", nodes.stops_of, "no-unrequested-stop",
     ),
     Break(
         "late-start-past-deadline",
-        "a start that was allowed while the lease lasted must not happen after it is over",
+        "a start that was approved during the lease must not happen after the lease expires",
         _SANDBOXER, "agents.sandboxer.fence", "may_run", leases.may_run_without_looking, "fencing",
     ),
     Break(
         "pid-reuse",
-        "a number names a process only as long as it lives; afterwards somebody else's may have it",
-        _SANDBOXER, "agents.sandboxer.adoption", "judged", nodes.judged_by_number, "harms-nobody",
+        "after a process exits, its PID can be reused by an unrelated process",
+        _SANDBOXER, "agents.sandboxer.adoption", "judged", nodes.judged_by_number, "no-stray-signals",
     ),
     Break(
-        "killed-at-once",
-        "a program that is told to stop has something to finish; killed at once, it loses that",
-        _SANDBOXER, "agents.sandboxer.core", "Core._order_stop", nodes.order_stop_at_once, "grace-given",
+        "kill-without-grace",
+        "a workload needs its grace period to shut down cleanly",
+        _SANDBOXER, "agents.sandboxer.core", "Core._order_stop", nodes.order_stop_at_once, "termination-grace-period",
     ),
     Break(
         "invented-exit-status",
-        "an end that nobody saw is unknown; called a success, the job is never run again",
-        _SANDBOXER, "agents.sandboxer.attempt", "exit_fields", nodes.exit_as_success, "exits-happened",
+        "if an unobserved exit is reported as a success, the job is never retried",
+        _SANDBOXER, "agents.sandboxer.attempt", "exit_fields", nodes.exit_as_success, "exit-status-accurate",
     ),
 )  # fmt: skip

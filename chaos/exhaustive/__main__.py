@@ -1,7 +1,4 @@
-"""``python -m chaos.exhaustive [SCOPE ...]``: what ``skerry sim exhaustive -o json`` says.
-
-Owns: its arguments.  Must not know: how states are visited.
-"""
+"""Run the Raft model checker and print the same JSON as ``skerry sim exhaustive -o json``."""
 
 from __future__ import annotations
 
@@ -15,10 +12,10 @@ from chaos.exhaustive.search import explored
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Explore the named scopes one after another; 1 when an invariant does not hold."""
+    """Explore the named scopes in turn, and return 1 if an invariant is violated."""
     parser = argparse.ArgumentParser("python -m chaos.exhaustive", description=__doc__)
     parser.add_argument("scopes", nargs="*", metavar="SCOPE", help=", ".join(SCOPES), default=[MILLION])
-    parser.add_argument("--states", type=int, default=5_000_000, help="end a scope after so many states")
+    parser.add_argument("--states", type=int, default=5_000_000, help="stop exploring a scope after this many states")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.scopes if name not in SCOPES]:
         parser.error(f"there is no scope {unknown[0]!r}; there are {', '.join(SCOPES)}")

@@ -1,12 +1,3 @@
-"""Members' states by number; each local transition is computed once.
-
-Owns: which states are the same, and what each event makes of each.  Must not know: the other members.
-
-A step of a core takes a hundred times longer than looking it up, and three members come to a million states together
-by few thousand of their own.  A state and its mirror image share one core: what is not known of one is
-worked out on the other.
-"""
-
 from __future__ import annotations
 
 from msgspec import Struct
@@ -20,13 +11,13 @@ from raft.messages import COMMAND, Message
 from raft.state import NEVER_NS
 
 Event = tuple[str, int, int]
-"""What happens to one member: its name; for `receive` how far the sender is on the ring, and the message's number."""
+"""A local event: (name, ring distance of the peer, message number). Unused fields are 0."""
 
 _WHO = {1: NEXT, 2: BEFORE}
 
 
 class Outcome(Struct, frozen=True):
-    """What an event leads to: the state, the messages to the next member and to the one before, what came about."""
+    """The result of a local event: the new state, the messages sent to each neighbour, and coverage facts."""
 
     state: int
     to_next: tuple[int, ...]
@@ -36,7 +27,11 @@ class Outcome(Struct, frozen=True):
 
 
 class Catalogue:
-    """All members' states seen so far."""
+    """Number the distinct member states and memoize their transitions.
+
+    A million cluster states contain only a few thousand member states, and a lookup is a hundred times faster than
+    stepping a core. A state and its mirror image share one core.
+    """
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -54,7 +49,7 @@ class Catalogue:
         return len(self._numbers)
 
     def add(self, member: Member) -> int:
-        """The number of this state; a new one is kept."""
+        """Return the number of this member's state, registering it if it is new."""
         frozen = member.frozen()
         known = self._numbers.get(frozen)
         if known is not None:
@@ -77,11 +72,11 @@ class Catalogue:
         return number
 
     def twin(self, number: int) -> int:
-        """The state's mirror image."""
+        """Return the number of the state's mirror image."""
         return self._twins[number]
 
     def events(self, number: int) -> tuple[Event, ...]:
-        """What may happen to a member in this state by itself."""
+        """Return the events that can happen in this state without receiving a message."""
         known = self._events[number]
         if known is None:
             member = self._members[number] or self._members[self._twins[number]]
@@ -93,7 +88,7 @@ class Catalogue:
         return known
 
     def outcome(self, number: int, event: Event) -> Outcome | None:
-        """What the event makes of the state; None when that is outside the scope."""
+        """Return the result of an event in a state, or None if it leaves the scope."""
         key = (number, event)
         if key in self._outcomes:
             return self._outcomes[key]
@@ -140,7 +135,7 @@ class Catalogue:
             getattr(member, name)()
 
     def number(self, message: Message) -> int:
-        """The number of a message's content."""
+        """Return the number of a message, registering it if it is new."""
         known = self._message_numbers.get(message)
         if known is None:
             known = self._message_numbers[message] = len(self.messages)

@@ -1,7 +1,4 @@
-"""What must hold in every state of the whole cluster (Figure 3 of the paper).
-
-Owns: the comparisons between members.  Must not know: cores, or how a state was reached.
-"""
+"""The Raft safety properties that are checked in every cluster state (Figure 3 of the paper)."""
 
 from __future__ import annotations
 
@@ -15,15 +12,15 @@ from raft.quorum import majority
 
 
 class View(Struct, frozen=True):
-    """What the invariants look at of one member.
+    """The part of a member's state that the invariants inspect.
 
     Attributes:
-        led: terms it was ever elected in.
-        leads: the term it leads now, 0 if none.
-        log: (term, prefix hash) by index from 1, in memory.
-        disk: prefix hashes by index from 1, durable.
-        committed: prefix hashes of what it ever took for committed.
-        counted: what it committed as a leader, for each term the last: (term, index, prefix hash).
+        elected_terms: All terms in which it was elected.
+        leader_term: The term it leads now, or 0.
+        log: (term, prefix hash) of each in-memory entry, from index 1.
+        disk: Prefix hash of each durable entry, from index 1.
+        committed: Prefix hashes of all entries it ever considered committed.
+        leader_commits: The last (term, index, prefix hash) that it committed in each term it led.
     """
 
     led: tuple[int, ...]
@@ -35,7 +32,7 @@ class View(Struct, frozen=True):
 
 
 def view_of(member: Member) -> View:
-    """A member as the invariants see it."""
+    """Return the `View` of a member."""
     core, remembered = member.core, member.remembered
     log = tuple([(core.log.term_at(index), core.log.hash_at(index)) for index in range(1, core.last_index + 1)])
     leads = core.term if core.role is Role.LEADER else 0
@@ -43,7 +40,7 @@ def view_of(member: Member) -> View:
 
 
 def check(views: tuple[View, ...]) -> None:
-    """Raise Violated for the first invariant that does not hold."""
+    """Raise InvariantViolation for the first invariant that does not hold."""
     for one, other in permutations(views, 2):
         election_safety(one, other)
         log_matching(one, other)
@@ -68,7 +65,7 @@ def log_matching(one: View, other: View) -> None:
 
 
 def state_machine_safety(one: View, other: View) -> None:
-    """§5.4.3: nobody ever took another entry for committed at the same index."""
+    """§5.4.3: no two members ever commit different entries at the same index."""
     length = min(len(one.committed), len(other.committed))
     if one.committed[:length] != other.committed[:length]:
         raise Violated("state-machine-safety", "two members committed different entries at one index")
@@ -82,7 +79,7 @@ def leader_completeness(leader: View, committer: View) -> None:
 
 
 def commit_kept(views: tuple[View, ...]) -> None:
-    """§5.4.2: what a leader committed is on the disks of a majority, for ever."""
+    """§5.4.2: a committed entry stays on the disks of a majority forever."""
     for view in views:
         for term, index, prefix in view.counted:
             holders = sum([len(each.disk) >= index and each.disk[index - 1] == prefix for each in views])

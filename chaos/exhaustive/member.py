@@ -1,10 +1,15 @@
-"""One member of the explored cluster: its core, its disk, its writes in flight, and what it has promised.
+"""One member of the model-checked cluster: a production core, its disk and its writes in flight.
 
-Owns: what one event does to one member, and what must hold of a member alone.  Must not know: the other
-members' states, how messages travel, or which states are visited.
+This module applies events to a member, checks the invariants that concern it alone, and reduces it to a hashable
+fingerprint. Every field of the core is part of the fingerprint unless it is excluded here, so a new field can add
+states but never hide one.
 
-A crash loses the writes in flight, and what waited for them.  Being down is not a state: nothing reaches a member
-that is down, so a crash and its restart are one event, and what should arrive between is delivered later or never.
+Three abstractions keep the state space small:
+
+- Time: any timer may fire at any moment, so the clock and all timers are reset after each event.
+- Crashes: a crash and its restart are one event, which loses the writes in flight and the messages held for them.
+- Symmetry: each member calls itself n1, the next n2 and the previous n3. Rotating the ring then changes no member's
+  state, and mirroring only swaps n2 and n3.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ CONFIG = CoreConfig(
     max_message_bytes=1,
     max_inflight_messages=2,
 )
-"""One entry a message, so that each step of replication is an event of its own."""
+"""One entry per message, so that each replication step is a separate event."""
 
 FIRST = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("c" * 32, 1, STORES)))
 
@@ -54,14 +59,14 @@ class Violated(Exception):
 
 
 class Remembered(Struct, frozen=True):
-    """What the rest of the world has seen of a member; no crash takes it back.
+    """A member's externally visible history, which survives crashes.
 
     Attributes:
-        term: the highest term it spoke of.
-        voted: the last vote it gave away: (term, candidate).
-        led: the terms it was elected in.
-        committed: prefix hashes of all it ever took for committed, from index 1.
-        counted: what it committed as a leader: (its term, last index, prefix hash there), the last of each term.
+        term: The highest term it sent in a message.
+        voted: The last vote it sent, as (term, candidate).
+        elected_terms: The terms in which it was elected.
+        committed: Prefix hashes of all entries it ever considered committed, from index 1.
+        leader_commits: The last (term, index, prefix hash) that it committed in each term it led.
     """
 
     term: int = 1
@@ -82,7 +87,7 @@ REFUSED = "an Append was refused"
 
 
 class Member:
-    """A member between two events.  Changed by `act`, which is called on a copy."""
+    """A member's state between two events. The event methods modify it, so call them on a copy."""
 
     def __init__(self) -> None:
         self.hard_state = HardState(1, None)
@@ -95,7 +100,7 @@ class Member:
         self.facts: list[str] = []
 
     def copy(self) -> Member:
-        """Another member in the same state."""
+        """Return an independent copy."""
         twin = Member.__new__(Member)
         twin.hard_state, twin.disk, twin.remembered = self.hard_state, self.disk, self.remembered
         twin.writes, twin.held = self.writes[:], self.held[:]
@@ -104,7 +109,7 @@ class Member:
         return twin
 
     def frozen(self) -> Frozen:
-        """Everything on which the future depends, and what the invariants remember."""
+        """Return a fingerprint of everything that affects future behaviour or the invariants."""
         writes = [(write.write, write.hard_state, write.entries) for write in self.writes]
         remembered = self.remembered
         seen = (remembered.term, remembered.voted, remembered.led, remembered.committed, remembered.counted)
@@ -113,39 +118,39 @@ class Member:
     # -- events --------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: Message) -> None:
-        """A message arrives."""
+        """Deliver a message."""
         self._step(Received(0, sender, message, STORES[sender]))
 
     def timeout(self) -> None:
-        """The leader was silent for the election timeout."""
+        """Expire the election timeout."""
         self._step(Tick(2 * T_NS))
 
     def silence(self) -> None:
-        """The leader was silent long enough for somebody else's candidacy, and not for an own one."""
+        """Expire leader stickiness, but not the election timeout."""
         self._step(Tick(T_NS))
 
     def announce(self) -> None:
-        """A commit that no message carried is told."""
+        """Fire the leader's timer for announcing a commit."""
         self._step(Tick(T_NS // 16))
 
     def beat(self) -> None:
-        """The leader's heartbeat is due."""
+        """Fire the leader's heartbeat timer."""
         self._step(Tick(T_NS // 4))
 
     def resign(self) -> None:
-        """No majority answered the leader for an election timeout."""
+        """Expire check-quorum, so that the leader steps down."""
         self._step(Tick(T_NS))
 
     def propose(self) -> None:
-        """Somebody wants a command replicated."""
+        """Propose a command."""
         self._step(Proposed(0, (Proposal(1, b"x"),)))
 
     def hand_over(self, to: str) -> None:
-        """Somebody wants another member to lead."""
+        """Request a leadership transfer to `to`."""
         self._step(HandOver(0, 1, to))
 
     def persist(self) -> None:
-        """The oldest write in flight is durable, and the core hears of it."""
+        """Complete the oldest write in flight and notify the core."""
         write = self._write()
         last = self.disk[-1]
         ready = [(to, message) for number, to, message in self.held if number <= write.write]
@@ -155,7 +160,7 @@ class Member:
             self._release(to, message)
 
     def crash(self, *, written: bool = False) -> None:
-        """The power goes and comes back; `written`: the oldest write had reached the disk, and nobody heard of it."""
+        """Crash and restart. If `written`, the oldest write reached the disk but the core was not notified."""
         if written:
             self._write()
             self.facts.append(UNHEARD)
@@ -164,7 +169,7 @@ class Member:
         self.writes, self.held = [], []
         self.core = self._recovered()
         if self.core.term < self.remembered.term:
-            raise Violated("term-persistence", f"it spoke of term {self.remembered.term}, and is in {self.core.term}")
+            raise Violated("term-persistence", f"it sent term {self.remembered.term} but restarted in {self.core.term}")
 
     def _recovered(self) -> Core:
         core = Core(CONFIG, Recovered(self.hard_state, self.disk), LongestDice(), 0)
@@ -197,7 +202,7 @@ class Member:
         self._renumber()
 
     def _renumber(self) -> None:
-        """Number the writes in flight from 1, as `rest` did in the core."""
+        """Renumber the writes in flight from 1, as `normalize` did in the core."""
         if self.writes and (done := self.writes[0].write - 1):
             self.writes = [replace(write, write=write.write - done) for write in self.writes]
             self.held = [(number - done, to, message) for number, to, message in self.held]
@@ -233,7 +238,7 @@ class Member:
         told = tuple([core.log.hash_at(index) for index in range(1, rise.last + 1)])
         length = min(len(told), len(known.committed))
         if told[:length] != known.committed[:length]:
-            raise Violated("state-machine-safety", f"another entry is committed here up to {rise.last} than before")
+            raise Violated("state-machine-safety", f"the committed entries up to {rise.last} have changed")
         if core.role is Role.LEADER:
             if core.log.term_at(rise.last) != core.term:
                 raise Violated("commit-own-term", f"entry {rise.last} was committed by counting, and is of an old term")
@@ -241,10 +246,10 @@ class Member:
             known = replace(known, counted=(*counted, (core.term, rise.last, told[-1])))
         self.remembered = replace(known, committed=max(told, known.committed, key=len))
 
-    # -- promises ------------------------------------------------------------------------------
+    # -- durability checks --
 
     def _release(self, to: str, message: Message) -> None:
-        """A message leaves: what it promises must be on disk (Figure 2: persistent state)."""
+        """Send a message, checking that the term, vote or entries it reports are on disk (Figure 2)."""
         self.sent.append((to, message))
         match message:
             case VoteRequest(pre=True) | VoteReply(pre=True):
@@ -259,7 +264,7 @@ class Member:
                 pass
         term = getattr(message, "term", 0)
         if term > self.hard_state.term:
-            raise Violated("term-persistence", f"it speaks of term {term}; on disk is {self.hard_state.term}")
+            raise Violated("term-persistence", f"it sends term {term} but has {self.hard_state.term} on disk")
         if term > self.remembered.term:
             self.remembered = replace(self.remembered, term=term)
         if isinstance(message, AppendReply) and not message.accepted:
@@ -270,12 +275,12 @@ class Member:
         if before == term and voted != candidate:
             raise Violated("vote-once", f"it votes for two candidates in term {term}")
         if self.hard_state != HardState(term, candidate) and self.hard_state.term <= term:
-            raise Violated("vote-persistence", f"its vote of term {term} leaves before it is on disk")
+            raise Violated("vote-persistence", f"its vote in term {term} is sent before it is on disk")
         if term > before:
             self.remembered = replace(self.remembered, voted=(term, candidate))
 
     def _acknowledge(self, reply: AppendReply) -> None:
-        """An answer of an earlier term may leave when a newer leader's entry is in memory already, but not on disk."""
+        """Check that acknowledged entries are on disk. Contents are compared only for replies of the current term."""
         match, log, disk = reply.match_index, self.core.log, self.disk
         current = reply.term == self.core.term and 0 < match <= log.last_index
         if match > len(disk) or (current and disk[match - 1] != log.entry(match)):
@@ -283,6 +288,6 @@ class Member:
 
 
 def durable_hashes(member: Member) -> tuple[int, ...]:
-    """Prefix hashes of what the disk holds, from index 1."""
+    """Return the prefix hashes of the entries on disk, from index 1."""
     log = Log(member.disk)
     return tuple([log.hash_at(index) for index in range(1, log.last_index + 1)])

@@ -1,25 +1,20 @@
-"""Bounds within which every state is visited.
-
-Owns: the numbers, and where each exploration begins.  Must not know: how states are made or counted.
-"""
-
 from __future__ import annotations
 
 from msgspec import Struct
 
 
 class Scope(Struct, frozen=True, kw_only=True):
-    """What may happen, and how often.
+    """The bounds of one exploration.
 
     Attributes:
-        begins_with: moves from a formed cluster at rest, in term 1, to where the exploration begins.
-        terms_max: the highest term.
-        timeouts_max, beats_max: how often a member stands for election, and a leader sends heartbeats.
-        commands_max: commands in one log, beside the leaders' own entries.
-        crashes_max, duplicates_max, losses_max: how often one crashes, a message stays to arrive again, or is lost.
-        link_max: messages on the way in one direction between two members; one more is lost.
-        silence: whether a member may have given up its leader before it stands for election itself.
-        hands_over: whether leaders hand their leadership over.
+        begins_with: Moves that lead from an idle cluster in term 1 to the initial state.
+        terms_max: The highest term.
+        timeouts_max, beats_max: Maximum election timeouts and heartbeats.
+        commands_max: Maximum commands per log, not counting no-ops.
+        crashes_max, duplicates_max, losses_max: Maximum crashes, duplicated messages and lost messages.
+        link_max: Maximum messages in flight per direction between two members. Further messages are lost.
+        silence: Whether leader stickiness may expire before the member's own election timeout.
+        hands_over: Whether leaders may transfer leadership.
     """
 
     terms_max: int
@@ -46,17 +41,17 @@ N1_LEADS = (
     "persist n2",
     "deliver n2->n1 vote granted, term 2",
 )
-"""n1 was just elected in term 2; its first entry is not on disk yet, and n3 has heard nothing."""
+"""n1 was just elected in term 2. Its no-op is not on disk yet, and n3 has received nothing."""
 
 TWO_LED = (
     *N1_LEADS,
     "persist n1",
-    "lose n1->n2 append, term 2, behind 1@1, commit 0: 2@2 no-op",
-    "lose n1->n3 append, term 2, behind 1@1, commit 0: 2@2 no-op",
+    "lose n1->n2 append, term 2, after 1@1, commit 0: 2@2 no-op",
+    "lose n1->n3 append, term 2, after 1@1, commit 0: 2@2 no-op",
     "timeout n3",
     "lose n3->n1 pre-vote request, term 2, log ends 1@1",
     "deliver n3->n2 pre-vote request, term 2, log ends 1@1",
-    "deliver n2->n3 pre-vote refused, term 2",
+    "deliver n2->n3 pre-vote rejected, term 2",
     "persist n3",
     "timeout n3",
     "lose n3->n1 pre-vote request, term 3, log ends 1@1",
@@ -68,10 +63,10 @@ TWO_LED = (
     "persist n2",
     "deliver n2->n3 vote granted, term 3",
     "persist n3",
-    "lose n3->n1 append, term 3, behind 1@1, commit 0: 2@3 no-op",
-    "lose n3->n2 append, term 3, behind 1@1, commit 0: 2@3 no-op",
+    "lose n3->n1 append, term 3, after 1@1, commit 0: 2@3 no-op",
+    "lose n3->n2 append, term 3, after 1@1, commit 0: 2@3 no-op",
 )
-"""Figure 8 (b) with three members: n1 led term 2 and n3 leads term 3, each with an entry 2 that nobody else has."""
+"""Figure 8 (b) with three members: n1 led term 2 and n3 leads term 3, each with its own entry 2."""
 
 SCOPES = {
     "candidacy": Scope(terms_max=2, timeouts_max=1, crashes_max=1, duplicates_max=1, losses_max=1),
@@ -85,7 +80,7 @@ SCOPES = {
     "figure-8": Scope(begins_with=TWO_LED, terms_max=4, timeouts_max=1, crashes_max=1, link_max=1, silence=False),
     "open": Scope(terms_max=3, beats_max=7, commands_max=2, crashes_max=2, duplicates_max=1, losses_max=1, link_max=4),
 }
-"""What is explored by name; all but `open` come to an end."""
+"""The named scopes. All but `open` can be explored completely."""
 
 MILLION = "succession-two-crashes"
-"""The scope of more than a million states, with all that must have been reached in them."""
+"""The default scope, which has more than a million states."""

@@ -1,7 +1,4 @@
-"""Breadth first through every state, with the shortest way to a violation.
-
-Owns: the order of visiting, what is counted, the report.  Must not know: what a state is made of.
-"""
+"""Breadth-first search of the state space, and readable shortest counterexamples."""
 
 from __future__ import annotations
 
@@ -25,16 +22,17 @@ REELECTED = "another leader was elected"
 
 
 class Report(Struct, kw_only=True):
-    """What an exploration came to.
+    """The result of exploring one scope.
 
     Attributes:
-        scope, bounds: what was explored.
-        depth: events from there to the last states visited.
-        states: different states, up to the members' names.  `complete`: no new one is left within the bounds.
-        transitions: successors computed, to new states or known ones.
-        member_states, core_steps: different states of one member, and steps of the production core they took.
-        reached: states entered by an event of each kind.
-        violated, path: the first invariant that does not hold, and the events that lead there, the fewest possible.
+        scope, bounds: The scope's name and bounds.
+        depth: Number of levels explored.
+        states: Distinct states, up to symmetry.
+        complete: Whether every state within the bounds was visited.
+        transitions: Successors computed, including known ones.
+        member_states, core_steps: Distinct member states, and the core steps needed to compute them.
+        reached: For each coverage fact, the number of states entered with it.
+        violated, why, path: The first violated invariant, its message and a shortest path to it.
     """
 
     scope: str
@@ -53,7 +51,7 @@ class Report(Struct, kw_only=True):
 
 
 class Explored(Struct, kw_only=True):
-    """Several explorations; each state and transition of each is counted, `depth` is that of the deepest."""
+    """The totals of several explorations. `depth` is the maximum."""
 
     states: int
     transitions: int
@@ -64,7 +62,7 @@ class Explored(Struct, kw_only=True):
 
 
 def explored(names: Sequence[str], states_max: int) -> Explored:
-    """Explore the scopes of these names, one after another."""
+    """Explore the named scopes in turn."""
     reports = [explore(name, SCOPES[name], states_max) for name in names]
     return Explored(
         states=sum([report.states for report in reports]),
@@ -77,14 +75,14 @@ def explored(names: Sequence[str], states_max: int) -> Explored:
 
 
 def explore(name: str, scope: Scope, states_max: int) -> Report:
-    """Every state of a scope, or the first `states_max` and the rest of their level."""
+    """Explore a scope, stopping after the level in which `states_max` is reached."""
     search = Search(name, scope)
     search.begin_with(scope.begins_with)
     return search.run(states_max)
 
 
 class Search:
-    """One exploration."""
+    """A breadth-first search of one scope."""
 
     def __init__(self, name: str, scope: Scope) -> None:
         self.table = Table(scope)
@@ -94,10 +92,7 @@ class Search:
         self.report = Report(scope=name, bounds=scope)
 
     def begin_with(self, script: tuple[str, ...]) -> None:
-        """Begin where these moves lead, each told in the words of `told`; every one must be possible.
-
-        They use nothing of the scope up.
-        """
+        """Advance the initial state by these moves, written as by `describe_move`. They use none of the budgets."""
         for line in script:
             with self.table.without_bounds():
                 possible = {self.told(move): ring for move, _, ring, _ in self.table.moves(self._start, 0)}
@@ -106,11 +101,11 @@ class Search:
             self._start = possible[line]
 
     def moves(self) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
-        """What may happen first."""
+        """Yield the moves that are enabled in the initial state."""
         return self.table.moves(self._start, self._spent)
 
     def run(self, states_max: int) -> Report:
-        """Visit level after level until nothing is left, an invariant is violated, or there are enough states."""
+        """Explore level by level until no state is left, an invariant fails or `states_max` is reached."""
         report, began = self.report, time.perf_counter()
         first = self.table.key(self._start, self._spent)
         self._parents[first] = -1
@@ -149,7 +144,7 @@ class Search:
         return found
 
     def _check(self, ring: Ring) -> None:
-        """The invariants; what they look at is the same in most states."""
+        """Check the invariants, skipping combinations of views that were already checked."""
         places, views = self.table.places, self.table.catalogue.views
         seen = (views[places[ring[0]][0]], views[places[ring[1]][0]], views[places[ring[2]][0]])
         if seen not in self._checked:
@@ -165,7 +160,7 @@ class Search:
             if any(views[places[place][0]].led for place in ring):
                 reached[REELECTED] += 1
 
-    # -- the way to a state --------------------------------------------------------------------
+    # -- counterexamples --
 
     def _violated(self, error: Violated, key: int, move: Move) -> None:
         self.report.violated, self.report.why = error.invariant, error.text
@@ -175,7 +170,7 @@ class Search:
         self.report.path = self._path(keys[::-1], error)
 
     def _path(self, keys: list[int], error: Violated) -> list[str]:
-        """The way again, now with the members' names: from each state to one that stands for the next."""
+        """Replay a path of canonical states from the initial state, describing each move with real member names."""
         table = self.table
         ring, spent = self._start, self._spent
         told = []
@@ -201,7 +196,7 @@ class Search:
         return False
 
     def told(self, move: Move) -> str:
-        """A move in words."""
+        """Describe a move in one line."""
         who, fate, (name, far, message) = move
         if name == "hand over":
             return f"hand over {NAMES[who]} to {NAMES[(who + far) % 3]}"
@@ -215,7 +210,7 @@ class Search:
 
 @contextmanager
 def _without_collector() -> Iterator[None]:
-    """Nothing here is garbage, and looking for it among millions of objects takes most of the time."""
+    """Disable the garbage collector, which would otherwise spend most of the time scanning live objects."""
     gc.collect()
     gc.disable()
     try:

@@ -1,10 +1,8 @@
-"""Three members and the messages between them as one number; symmetry; successors.
+"""The model checker's state space: scopes, the encoding of cluster states, and their successors.
 
-Owns: states of the whole cluster.  Must not know: what a core does (catalogue), or what is visited (search).
-
-A place on the ring is a member's state with the messages it has on their way to the next member and to the one before.
-A state is three numbers of places and what of the scope is used up, in one integer.  Of the six states that are the
-same but for the members' names the smallest stands for all.
+The three members form a ring. A slot is one member's state plus its messages in flight to its two neighbours. A cluster
+state packs three slot numbers and the used-up budgets into one integer. Of the six states that differ only in member
+names, the smallest integer represents all.
 """
 
 from __future__ import annotations
@@ -17,16 +15,16 @@ from chaos.exhaustive.member import Member
 from chaos.exhaustive.scopes import Scope
 
 Place = tuple[int, tuple[int, ...], tuple[int, ...]]
-"""A member's state, and its messages on the way to the next one and to the one before, each sorted."""
+"""A member's state number and its sorted messages in flight to the next and the previous member."""
 
 Ring = tuple[int, int, int]
 Spent = int
-"""How much of each bound is used up, three bits for each of `_COUNTED`."""
+"""How much of each bound is used up: three bits for each entry of `_COUNTED`."""
 
 Move = tuple[int, str, Event]
-"""Whose event (0, 1 or 2), what becomes of its message, and the event.
+"""A transition: (member 0 to 2, fate of the message, event).
 
-The message may be `kept`, to arrive again, or `lost`: then the event does not happen.
+A `kept` message stays in flight to be delivered again. A `lost` message is dropped and the event does not happen.
 """
 
 _BITS = 26
@@ -38,7 +36,7 @@ _NOTHING = Outcome(-1, (), (), ())
 
 
 class Table:
-    """The states of one scope."""
+    """The cluster states of one scope."""
 
     def __init__(self, scope: Scope) -> None:
         self._bounds = bounds_of(scope)
@@ -52,23 +50,23 @@ class Table:
 
     @contextmanager
     def without_bounds(self) -> Iterator[None]:
-        """Everything is affordable meanwhile."""
+        """Ignore the scope's budgets for the duration of the block."""
         bounds, self._bounds = self._bounds, (1 << _SPENT_BITS) - 1
         yield
         self._bounds = bounds
 
     def place(self, place: Place) -> int:
-        """The number of this place."""
+        """Return the number of a slot, registering it if it is new."""
         known = self._numbers.get(place)
         if known is None:
             known = self._numbers[place] = len(self.places)
             self.places.append(place)
             self._mirrors.append(-1)
-            assert known < 1 << _BITS, "more places than a state can name"
+            assert known < 1 << _BITS, "too many slots to encode in a state"
         return known
 
     def mirror(self, number: int) -> int:
-        """The same place seen in the mirror."""
+        """Return the number of the slot with its two neighbours swapped."""
         known = self._mirrors[number]
         if known < 0:
             state, to_next, to_before = self.places[number]
@@ -77,7 +75,7 @@ class Table:
         return known
 
     def key(self, ring: Ring, spent: Spent) -> int:
-        """One integer for this state and for all that differ from it in the members' names alone."""
+        """Return the canonical integer shared by all states that differ only in member names."""
         one, two, three = ring
         mirrors = self._mirrors
         a, b, c = mirrors[one], mirrors[three], mirrors[two]
@@ -87,14 +85,14 @@ class Table:
         return ((((x << _BITS) | y) << _BITS | z) << _SPENT_BITS) | spent
 
     def state(self, key: int) -> tuple[Ring, Spent]:
-        """The state that stands for a key."""
+        """Decode a key into its representative state."""
         spent = key & (1 << _SPENT_BITS) - 1
         key >>= _SPENT_BITS
         mask = (1 << _BITS) - 1
         return (key >> 2 * _BITS, key >> _BITS & mask, key & mask), spent
 
     def moves(self, ring: Ring, spent: Spent) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
-        """Everything that may happen next, and where it leads."""
+        """Yield every enabled move with its outcome and successor state."""
         catalogue, places = self.catalogue, self.places
         for who in range(3):
             state = places[ring[who]][0]
@@ -109,7 +107,7 @@ class Table:
                 yield from self._arrivals(ring, spent, who, far)
 
     def _arrivals(self, ring: Ring, spent: Spent, who: int, far: int) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
-        """Messages on the way to `who` from the member that is `far` places further on the ring."""
+        """Yield the moves for messages to `member` from the member `distance` steps further round the ring."""
         catalogue, places = self.catalogue, self.places
         sender = (who + far) % 3
         sent = places[ring[sender]]
@@ -129,7 +127,7 @@ class Table:
                 yield (who, "lost", event), _NOTHING, without, spent + _ONE["lost"]
 
     def _affords(self, spent: Spent, cost: int) -> bool:
-        """Whether one more of what costs this is within its bound."""
+        """Return whether the budget allows one more move of this cost."""
         mask = 7 * cost
         return spent & mask < self._bounds & mask
 
@@ -142,7 +140,7 @@ class Table:
         return _with(ring, who, self.place((outcome.state, to_next, to_before)))
 
     def _sent(self, link: tuple[int, ...], more: tuple[int, ...]) -> tuple[int, ...]:
-        """What is on a link after more was sent; what is on its way already is not sent twice."""
+        """Return a link's messages after sending `more`. Duplicates and messages beyond the limit are dropped."""
         found = list(link)
         for message in more:
             if message not in found and len(found) < self._link_max:
@@ -157,7 +155,7 @@ def _with(ring: Ring, who: int, place: int) -> Ring:
 
 
 def bounds_of(scope: Scope) -> int:
-    """What a scope allows, in the form of `Spent`."""
+    """Encode a scope's bounds in the format of `Spent`."""
     allowed = (scope.crashes_max, scope.duplicates_max, scope.losses_max, scope.timeouts_max, scope.beats_max)
     assert max(allowed) <= 7, "three bits for each bound"
     return sum([each << 3 * number for number, each in enumerate(allowed)])

@@ -1,19 +1,3 @@
-"""A core as a value: copied, stripped of its clock, frozen into a fingerprint, seen in the mirror.
-
-Owns: which of a core's fields make its state, and what time is reduced to.  Must not know: messages in flight, disks,
-or what is explored.
-
-Everything a core holds is part of its fingerprint unless it is named here; a field that is added to the
-rules makes more states, never wrong ones.
-
-**Time.**  Every timer may fire at any moment, late or early, so how far it is away says nothing: after each event the
-clock is set back to zero and each timer to its full length.  What remains of time is whether the leader counts as
-heard, and whether a commit waits to be announced.
-
-**Symmetry.**  A member calls itself n1, the next one n2 and the one before it n3.  Then turning the ring changes no
-member's state at all, and the mirror image only swaps n2 with n3.
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -32,10 +16,10 @@ NAMES = (SELF, NEXT, BEFORE)
 STORES = {name: f"{number:032x}" for number, name in enumerate(NAMES, 1)}
 
 T_NS = 160
-"""The election timeout; only its quarters and sixteenths must be whole numbers."""
+"""The election timeout. Any multiple of 16 would do."""
 
-_CONSTANT = frozenset({"config", "dice", "halves", "members", "peers", "configurations", "snapshot", "effects"})
-"""Fields of `State` that do not change while nobody's membership does; `rest` looks after that."""
+_CONSTANT = frozenset({"config", "rng", "halves", "members", "peers", "configurations", "snapshot", "effects"})
+"""Fields of `State` that are constant while the membership is fixed, which `normalize` asserts."""
 
 _SWAPPED = {NEXT: BEFORE, BEFORE: NEXT, STORES[NEXT]: STORES[BEFORE], STORES[BEFORE]: STORES[NEXT]}
 _VALUES = (int, str, bytes, bool, type(None), Struct, Enum, tuple)
@@ -45,14 +29,14 @@ Frozen = Any
 
 
 class LongestDice:
-    """No chance: each election timeout is the longest, so that stickiness ends before it."""
+    """An RNG that always picks the longest election timeout, so that stickiness expires first."""
 
     def below(self, bound: int) -> int:
-        """The largest number that can come."""
+        """Return the largest possible value."""
         return bound - 1
 
     def token(self, size_bytes: int) -> bytes:
-        """Nobody founds a cluster here."""
+        """Fail, because the model never bootstraps a cluster."""
         raise AssertionError("an identity was drawn")
 
 
@@ -60,7 +44,7 @@ class LongestDice:
 
 
 def clone(core: Core) -> Core:
-    """A core that shares only unchangeable values with the other."""
+    """Return a deep copy of a core that shares only immutable values."""
     copied: Core = _clone(core, {})
     return copied
 
@@ -92,7 +76,7 @@ def _fields(value: Any) -> list[str]:
 
 
 def rest(core: Core, config: CoreConfig) -> None:
-    """Set the clock back to zero and every timer to its full length; number the writes in flight from 1."""
+    """Reset the clock to zero and every timer to its full length, and renumber the writes in flight from 1."""
     state, replication = core._state, core._replication
     assert state.config is config, "every member is configured alike"
     assert state.configurations.index == 1, "membership does not change here"
@@ -121,7 +105,7 @@ def rest(core: Core, config: CoreConfig) -> None:
 
 
 def freeze(value: Any) -> Frozen:
-    """The value of everything reachable, as something that can be compared and hashed."""
+    """Convert everything reachable from `value` into a hashable, comparable form."""
     return _freeze(value, set())
 
 
@@ -143,7 +127,7 @@ def _freeze(value: Any, done: set[int]) -> Frozen:
 
 
 def mirrored(frozen: Frozen) -> Frozen:
-    """The same with the two other members swapped."""
+    """Return the fingerprint with the two other members swapped."""
     if isinstance(frozen, str):
         return _SWAPPED.get(frozen, frozen)
     if isinstance(frozen, tuple):

@@ -1,1 +1,1 @@
-"""Histories of concurrent calls, and whether one copy could have answered them so."""
+"""Operation histories and a linearizability checker, in the style of Jepsen's Knossos."""

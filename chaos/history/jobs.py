@@ -1,12 +1,3 @@
-"""The calls about jobs that a trace tells, as a history.
-
-Owns: from `op` events to operations.  Must not know: how histories are judged.
-
-A request that is asked again, wherever, is one call: from when it was first asked until it was first answered.  A call
-that was refused everywhere was not done.  Jobs that were collected begin anew, those whose rollout went back by itself
-change without a call, and of those from before the trace nobody knows what they were: all are left out.
-"""
-
 from __future__ import annotations
 
 from chaos.history.operations import NEVER, UNKNOWN, Operation
@@ -16,7 +7,7 @@ CALLS = ("submit", "stop", "read")
 
 
 class _Call:
-    """Everything told about one request."""
+    """The trace events of one request, across all its retries."""
 
     def __init__(self, first: Event) -> None:
         self.first = first
@@ -37,7 +28,12 @@ class _Call:
 
 
 def job_history(trace: Trace) -> list[Operation]:
-    """Calls by key, in order of their first events."""
+    """Extract the history of job operations, ordered by their first events.
+
+    A request and its retries form one operation, from the first invocation to the first successful response. A request
+    that every replica rejected is omitted. So are the jobs that the model cannot follow: jobs that were garbage
+    collected, rolled back automatically or created before the trace began.
+    """
     left_out = {event.text("job") for event in trace.kind("job") if event.f.get("do") == "collect"}
     left_out |= {event.text("job") for event in trace.kind("roll") if "back_to" in event.f}
     born = _born(trace)
@@ -61,7 +57,7 @@ def job_history(trace: Trace) -> list[Operation]:
 
 
 def _born(trace: Trace) -> set[str] | None:
-    """The jobs that began in the trace, if it does not tell of the log from its first entry on, as after a restore."""
+    """Return the jobs created during the trace, or None if the trace covers the log from index 1."""
     if min((event.number("first") for event in trace.kind("apply")), default=1) <= 1:
         return None
     return {event.text("job") for event in trace.kind("job") if event.number("version") == 1}
@@ -74,7 +70,7 @@ def _operation(name: str, call: _Call, open_phases: dict[tuple[str, str], int]) 
     asked = (name, expected) if isinstance(expected, int) else name
     if answer is None:
         if name != "submit" or (call.refused and open_phases[name, first.text("id")] <= 0):
-            return None  # it was not done, or it changes nothing that could be seen
+            return None  # it failed, or has no observable effect
         return Operation(key, first.t, NEVER, asked, UNKNOWN, ref)
     value = answer.part("value")
     version, index = value.get("version"), value.get("index")

@@ -1,14 +1,9 @@
-"""Whether one copy, asked one call after the other, could have given all these answers (linearizability).
+"""Check whether a history is linearizable (Herlihy and Wing) with respect to a sequential model.
 
-Owns: the search.  Must not know: what calls mean, or where histories come from.
+The search is Wing and Gong's, with Lowe's memoisation ("Testing for linearizability", 2017): pick an operation that may
+come next, step the model, and backtrack if the model rejects it. Keys are independent and are searched separately.
 
-Herlihy and Wing's definition; the search is Wing and Gong's with Lowe's memory of what was tried ("Testing for
-linearizability", 2017): choose among the calls that may come next, step the model, go back where it refuses.  Keys
-are independent of each other, so each is searched alone.  What was chosen is kept as a *window*: all calls before a
-position, and a bit mask from there on, so that a configuration is small however long the history is.
-
-A budget of steps instead of a clock: the same history gets the same verdict on every machine, and a search that is
-given up says unknown.
+The search is limited by steps rather than time, so a history gets the same verdict on every machine.
 """
 
 from __future__ import annotations
@@ -24,10 +19,12 @@ STEPS_MAX = 2_000_000
 
 
 class Outcome(Struct, frozen=True):
-    """The verdict over one key, or over all of them.
+    """The result of checking one key.
 
-    `ok`: None = the budget ran out.  `stuck`: the calls that no order can serve, of which the first that
-    returned is first; `after`: what was ordered before them in the longest attempt, its end.
+    Attributes:
+        ok: Whether the history is linearizable, or None if the step budget ran out.
+        stuck: The operations that could not be linearized, best candidate first.
+        after: The last few operations of the longest linearizable prefix.
     """
 
     ok: bool | None
@@ -39,7 +36,7 @@ class Outcome(Struct, frozen=True):
 
 
 def check(history: Iterable[Operation], model: Model, steps_max: int = STEPS_MAX) -> tuple[Outcome, ...]:
-    """One outcome a key, in order of the keys' first calls; the budget is for all of them together."""
+    """Check each key, in order of first appearance. All keys share the step budget."""
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
@@ -52,15 +49,16 @@ def check(history: Iterable[Operation], model: Model, steps_max: int = STEPS_MAX
 
 
 def check_key(operations: Sequence[Operation], model: Model, steps_max: int = STEPS_MAX) -> Outcome:
-    """The verdict over the calls on one key."""
+    """Check the operations on a single key."""
     return _Search(operations, model).run(steps_max)
 
 
 class _Search:
-    """The calls of one key, and the way through them.
+    """The search for a linearization of one key's operations.
 
-    Answered calls, by the moment of the call, are numbered from 0: `base` of them are ordered, and those whose bit of
-    `mask` (from `base` on) is set.  Unanswered ones are numbered on their own, and never have to be ordered.
+    Completed operations are numbered by invocation time. The first `base` of them are linearized, as are those whose
+    bit is set in `mask` (bit 0 is operation `base`). This keeps a search state small however long the history is.
+    Indeterminate operations have negative numbers (`~i`) and need not be linearized.
     """
 
     def __init__(self, operations: Sequence[Operation], model: Model) -> None:
@@ -75,7 +73,7 @@ class _Search:
         self._opened = [o.called for o in self._open]
 
     def run(self, steps_max: int) -> Outcome:
-        """Depth first: the answered calls before the unanswered, by rank and then by return."""
+        """Search depth first. Try completed operations first, ordered by rank and then by return time."""
         count, step = len(self._sure), self._model.step
         seen: set[tuple[int, int, int, Hashable]] = set()
         base, mask, used, state = 0, 0, 0, self._model.first()
@@ -103,7 +101,7 @@ class _Search:
                 continue
             seen.add((*new, fresh[0]))
             if number >= 0 and self._reads[number]:
-                choices.clear()  # it may come now and never changes anything: any order that has it later is no better
+                choices.clear()  # a valid read changes nothing, so linearizing it later cannot help
             stack.append((base, mask, used, state, choices))
             path.append(number)
             (base, mask, used), state = new, fresh[0]
@@ -126,7 +124,7 @@ class _Search:
         return base, mask, used
 
     def _choices(self, base: int, mask: int, used: int) -> list[int]:
-        """Who may come next, the best last: nobody who was called after another, not ordered yet, had returned."""
+        """Return the operations that may come next, best last: those invoked before any remaining one returned."""
         called, returned = self._called, self._returned
         deadline, found, at = float("inf"), [], base
         while at < len(called) and called[at] <= deadline:

@@ -1,12 +1,3 @@
-"""The calls about locks that a trace tells, as a history.
-
-Owns: from `op` events to operations.  Must not know: how histories are judged.
-
-A program says when it is done with a lock, also when that is because its lease ran out: from then on, and not before,
-the cluster may take the lock from it.  So an end that nobody confirmed is a release that takes effect at some later
-time, or never.  A grant that nobody was told of keeps others out, and no more than that: it is left out.
-"""
-
 from __future__ import annotations
 
 from chaos.history.operations import NEVER, UNKNOWN, Operation
@@ -16,7 +7,11 @@ CALLS = ("acquire", "release")
 
 
 def lock_history(trace: Trace) -> list[Operation]:
-    """One operation for each grant that a program heard of, and one for its end."""
+    """Extract the history of lock operations: each grant that a client received, and its release.
+
+    A client records a release when it stops using a lock, even if the reason is that its lease expired. An unconfirmed
+    release is indeterminate. A grant that never reached its client only blocks other clients, so it is omitted.
+    """
     asked: dict[str, Event] = {}
     answers: dict[str, Event] = {}
     for event in trace.kind("op"):

@@ -1,10 +1,7 @@
-"""What one copy of a thing would answer, call by call.
+"""Sequential models for the linearizability checker: a register, a lock and a job.
 
-Owns: the sequential models.  Must not know: histories or time.
-
-A model has a first state, and ``step(state, input, output)`` gives every state that it may be in after that
-call with that answer: none if one copy never answers so.  States are values that can be hashed.  For `UNKNOWN`
-outputs it gives what the call may have done.
+`step(state, input, output)` returns every state the model can be in after an operation, or none if that output is
+impossible. States are hashable. For an `UNKNOWN` output it returns the states the operation may have produced.
 """
 
 from __future__ import annotations
@@ -19,37 +16,37 @@ class Model(Protocol):
     """A sequential specification."""
 
     def first(self) -> Hashable:
-        """The state before any call."""
+        """Return the initial state."""
         ...
 
     def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """The states after `call` answered `output`; empty if that cannot be."""
+        """Return the possible states after `call` returned `output`; empty if that is impossible."""
         ...
 
     def rank(self, call: Any, output: Any) -> float:
-        """A guess at the order of calls that may all come next, lowest first; it costs or saves time, no more."""
+        """Return a search hint: lower ranks are tried first. It affects only speed."""
         ...
 
     def only_reads(self, call: Any, output: Any) -> bool:
-        """Whether that call with that answer changes nothing, in whatever state it is."""
+        """Return whether this operation leaves every state unchanged."""
         ...
 
 
 class Register:
-    """A value that is read, written, and written only if it is as expected.
+    """A compare-and-set register.
 
-    Inputs: ``("read",)`` → value, ``("write", value)`` → None, ``("cas", expected, value)`` → whether it was done.
+    Inputs: ``("read",)`` → value, ``("write", value)`` → None, ``("cas", expected, value)`` → whether it succeeded.
     """
 
     def __init__(self, value: Hashable = None) -> None:
         self._value = value
 
     def first(self) -> Hashable:
-        """The value at the start."""
+        """Return the initial value."""
         return self._value
 
     def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """See the class."""
+        """Apply a read, write or compare-and-set."""
         match call:
             case ("read",):
                 return (state,) if output is UNKNOWN or output == state else ()
@@ -63,27 +60,27 @@ class Register:
         raise AssertionError(f"a register has no call {call!r}")
 
     def rank(self, call: Any, output: Any) -> float:
-        """What needs the value as it is goes before what replaces it."""
+        """Try operations that depend on the current value before writes."""
         return 1.0 if call[0] == "write" else 0.0
 
     def only_reads(self, call: Any, output: Any) -> bool:
-        """A read, or a refused exchange."""
+        """Return True for a read or a failed compare-and-set."""
         return bool(call[0] == "read" or output is False)
 
 
 class Lock:
-    """A lock whose every grant carries a token higher than all before (fencing).
+    """A lock with strictly increasing fencing tokens.
 
-    Inputs: ``("acquire", holder)`` → token, or False if it is held; ``("release", holder, token)`` → whether it was
-    the holder's.  State: (holder, its token, highest token given); a token that nobody was told is None.
+    Inputs: ``("acquire", holder)`` → token, or False if the lock is held; ``("release", holder, token)`` → whether the
+    caller held it. State: (holder, its token or None if unknown, highest token issued).
     """
 
     def first(self) -> Hashable:
-        """Free, and no token given."""
+        """Return a free lock that has issued no token."""
         return None, None, 0
 
     def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """See the class."""
+        """Apply an acquire or a release."""
         holder, token, highest = state
         match call:
             case ("acquire", asks):
@@ -101,28 +98,28 @@ class Lock:
         raise AssertionError(f"a lock has no call {call!r}")
 
     def rank(self, call: Any, output: Any) -> float:
-        """Nothing tells."""
+        """Rank all operations equally."""
         return 0.0
 
     def only_reads(self, call: Any, output: Any) -> bool:
-        """Whatever was refused."""
+        """Return True for a rejected operation."""
         return output is False
 
 
 class Job:
-    """A job as the API tells it: a version that every new specification raises, and the log index of the last change.
+    """A job as seen through the API: a version that each new specification increments, and a log index.
 
-    Inputs: ``submit`` and ``stop`` → (version, index), ``read`` → (version, index applied, None if that is not told);
-    ``("submit", expected)`` changes nothing at another version than the expected one.  State: (version, the highest
-    index that must be over).  An index only rises from one call to the next, whatever the key: the log is one.
+    Inputs: ``submit`` and ``stop`` → (version, index); ``read`` → (version, applied index or None). ``("submit",
+    expected)`` takes effect only at the expected version. State: (version, highest index observed). Indexes never
+    decrease.
     """
 
     def first(self) -> Hashable:
-        """There is no job yet."""
+        """Return the state of a job that does not exist."""
         return 0, 0
 
     def step(self, state: Any, call: Any, output: Any) -> Sequence[Hashable]:
-        """See the class."""
+        """Apply a submit, stop or read."""
         version, index = state
         call, expected = call if isinstance(call, tuple) else (call, version)
         if expected != version:
@@ -137,9 +134,9 @@ class Job:
         return ((told, at),) if told in rises and at > index else ()
 
     def rank(self, call: Any, output: Any) -> float:
-        """The log's own order, as far as it is told."""
+        """Rank by log index, where the response has one."""
         return float(output[1] or 0)
 
     def only_reads(self, call: Any, output: Any) -> bool:
-        """Most reads say how far the log is."""
+        """Return True for a read without an index. Other reads advance the observed index."""
         return output is not UNKNOWN and output[1] is None

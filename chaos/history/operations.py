@@ -1,7 +1,4 @@
-"""Calls as their callers saw them.
-
-Owns: the shape of a history.  Must not know: what a call means (`models`), or where histories come from (`jobs`).
-"""
+"""Client operations, and how histories of job and lock operations are extracted from a trace."""
 
 from __future__ import annotations
 
@@ -11,11 +8,11 @@ from typing import Any, Final
 from msgspec import Struct
 
 NEVER: Final = float("inf")
-"""When a call returned that nobody got an answer to."""
+"""The return time of an operation that got no response."""
 
 
 class Unknown:
-    """The output of a call that nobody got an answer to: it took effect once, at any time since, or never."""
+    """The output of an indeterminate operation (Jepsen's `info`): it takes effect at any later time, or never."""
 
     def __repr__(self) -> str:
         return "unknown"
@@ -25,10 +22,10 @@ UNKNOWN: Final = Unknown()
 
 
 class Operation(Struct, frozen=True):
-    """One call on one key.
+    """One operation on one key. Operations that definitely failed are not part of a history.
 
-    `called` and `returned` are moments on one clock; calls that touch in time count as concurrent.  `ref` names where
-    it is told.  A call that certainly was not done is no operation.
+    `called` and `returned` are times on one clock. Operations whose intervals touch are concurrent. `ref` identifies
+    the trace event.
     """
 
     key: Hashable
@@ -40,5 +37,5 @@ class Operation(Struct, frozen=True):
 
     @property
     def definite(self) -> bool:
-        """Whether it was answered, so that it certainly took effect."""
+        """Whether the operation got a response, and so definitely took effect."""
         return self.returned != NEVER

@@ -1,1 +1,1 @@
-"""Our own fault proxy with Toxiproxy's HTTP API: one relay a directed link, toxics in its streams."""
+"""A fault-injecting TCP proxy with Toxiproxy's HTTP API. Each directed link between nodes gets its own proxy."""

@@ -1,13 +1,3 @@
-"""Toxiproxy's HTTP API over a registry, and our byte counters.
-
-Owns: paths, status codes, the shape of errors, the token, the limits of a request.
-Must not know: how proxies and toxics work.
-
-Compatible with Toxiproxy 2.x as toxiproxy-python, its Go client and its command line use it:
-updates by POST (before 2.6) and PATCH; ``/version`` as JSON (since 2.7); the bearer token of
-2.13.  Ours: ``GET /counters`` and ``GET /proxies/{proxy}/counters``.
-"""
-
 from __future__ import annotations
 
 import hmac
@@ -38,7 +28,7 @@ def _guard(token: str | None) -> Any:
 
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse browsers and callers without the token; turn failures into Toxiproxy's errors."""
+        """Reject browsers and requests without the token, and convert exceptions to Toxiproxy's error format."""
         if request.headers.get("User-Agent", "").startswith("Mozilla/"):
             return _error(403, "User agent not allowed")
         if expected is not None:
@@ -76,7 +66,7 @@ def _changed(relay: Relay, status: int = 200) -> web.Response:
 
 
 class Api:
-    """The handlers."""
+    """HTTP handlers for the Toxiproxy API."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
@@ -161,18 +151,18 @@ class Api:
 
 
 class _Metrics:
-    """Toxiproxy's own metric names, and what we threw away."""
+    """Prometheus collector for Toxiproxy's byte counters, plus discarded bytes."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
 
     def collect(self) -> list[Metric]:
-        """One sample a proxy and stream."""
+        """Return one sample per proxy and stream."""
         labels = ["direction", "listener", "proxy", "upstream"]
         families = {
             "received": CounterMetricFamily("toxiproxy_proxy_received_bytes", "Bytes read.", labels=labels),
-            "forwarded": CounterMetricFamily("toxiproxy_proxy_sent_bytes", "Bytes passed on.", labels=labels),
-            "discarded": CounterMetricFamily("skerry_proxy_discarded_bytes", "Bytes thrown away.", labels=labels),
+            "forwarded": CounterMetricFamily("toxiproxy_proxy_sent_bytes", "Bytes forwarded.", labels=labels),
+            "discarded": CounterMetricFamily("skerry_proxy_discarded_bytes", "Bytes discarded.", labels=labels),
         }
         for name, relay in self._registry.relays().items():
             for stream in STREAMS:
@@ -182,7 +172,7 @@ class _Metrics:
 
 
 def application(registry: Registry, *, token: str | None = None) -> web.Application:
-    """The API as an aiohttp application."""
+    """Build the aiohttp application that serves the API."""
     app = web.Application(client_max_size=BODY_BYTES_MAX, middlewares=[_guard(token)])
     api, proxy, toxic = Api(registry), "/proxies/{proxy}", "/proxies/{proxy}/toxics/{toxic}"
     app.add_routes(

@@ -1,10 +1,7 @@
-"""One client's connection through a proxy: two sockets, two pipes.
+"""One proxied TCP connection: two sockets, and a `Pipe` that moves bytes through the toxics in each direction.
 
-Owns: dialing the upstream, closing and resetting both sides together.  Must not know: HTTP or
-how toxics are created; it asks its relay for the stages of a new connection.
-
-While the upstream direction is silenced a new connection is accepted and nothing is dialed:
-the far side must not see even a handshake.
+A direction is *blackholed* while a ``timeout`` toxic is active: all data, FIN and RST are dropped. While the upstream
+direction is blackholed, new connections are accepted but not dialed, so the server does not even see a handshake.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ def _tune(sock: socket.socket) -> None:
 
 
 class Connection:
-    """A pair of sockets; closed once, from whatever side."""
+    """A client socket and its upstream socket, which are closed together."""
 
     def __init__(
         self,
@@ -49,7 +46,7 @@ class Connection:
         _tune(client)
 
     async def run(self, address: tuple[str, int]) -> None:
-        """Dial and start both pipes; on failure the client gets RST."""
+        """Dial the upstream and start both pipes. If the dial fails, reset the client."""
         if self.pipes["upstream"].silent:
             self.pipes["upstream"].attach(self._client, None)
             return
@@ -84,17 +81,17 @@ class Connection:
                 return sock
         raise failure
 
-    # -- what pipes report ----------------------------------------------------------------
+    # -- callbacks from pipes -------------------------------------------------------------
 
     def source_broke(self, pipe: Pipe) -> None:
-        """A side sent RST or vanished: the other learns it, unless a cut lies between."""
+        """Propagate a read error as a reset, unless that direction is blackholed."""
         if not pipe.silent:
             self.reset()
         else:
             self.ended_in_silence(pipe)
 
     def sink_broke(self, pipe: Pipe) -> None:
-        """A side takes no more; the writer learns it unless the way back is cut."""
+        """Propagate a write error as a reset, unless the opposite direction is blackholed."""
         opposite = next(other for other in self.pipes.values() if other is not pipe)
         if opposite.silent:
             pipe.sink_is_gone()
@@ -102,12 +99,12 @@ class Connection:
             self.reset()
 
     def ended(self, pipe: Pipe) -> None:
-        """One direction is done; both done closes the connection."""
+        """Close the connection once both directions have delivered EOF."""
         if all(each.done for each in self.pipes.values()):
             self.close()
 
     def ended_in_silence(self, pipe: Pipe) -> None:
-        """Wait for the cut's removal, unless nobody is left on the other side."""
+        """Keep the connection open until the blackhole is removed, unless the other side is gone too."""
         if pipe.sink is None or all(each.source_ended for each in self.pipes.values()):
             self.close()
 

@@ -1,13 +1,3 @@
-"""One direction of one connection: bytes from a source socket through stages to a sink socket.
-
-Owns: reading, writing, back-pressure and the silence of a cut.  Must not know: toxics'
-behaviour (`stages`), names of proxies, HTTP.
-
-Plain non-blocking sockets with the loop's `add_reader`/`add_writer` instead of transports: a
-transport's buffer cannot be taken back, and a cut must stop bytes that are here already.  A
-byte counts as forwarded when the kernel has taken it for the sink.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -19,14 +9,14 @@ from chaos.proxy.stages import Stage
 
 READ_BYTES = 256 << 10
 HELD_BYTES_MAX = 4 << 20
-"""Reading pauses while a stream of one connection holds more than this."""
+"""Reading pauses while a pipe buffers more than this."""
 HELD_BYTES_LOW = 1 << 20
 
 _scratch = memoryview(bytearray(READ_BYTES))
 
 
 class Counters:
-    """Bytes of one stream of one proxy, over all its connections."""
+    """Byte counters for one direction of one proxy, across all its connections."""
 
     __slots__ = ("discarded", "forwarded", "received")
 
@@ -36,7 +26,7 @@ class Counters:
         self.discarded = 0
 
     def document(self) -> dict[str, int]:
-        """The JSON form."""
+        """Return the counters as a JSON object."""
         return {"received": self.received, "forwarded": self.forwarded, "discarded": self.discarded}
 
 
@@ -44,19 +34,19 @@ class Owner(Protocol):
     """The connection that a pipe belongs to."""
 
     def source_broke(self, pipe: Pipe) -> None:
-        """Reading failed with an error (RST)."""
+        """Handle a read error, such as RST."""
         ...
 
     def sink_broke(self, pipe: Pipe) -> None:
-        """Writing failed."""
+        """Handle a write error."""
         ...
 
     def ended(self, pipe: Pipe) -> None:
-        """The end was delivered."""
+        """Handle the delivery of EOF to the sink."""
         ...
 
     def ended_in_silence(self, pipe: Pipe) -> None:
-        """The source ended while the stream is silenced: the sink must not learn it."""
+        """Handle EOF from the source while the pipe is blackholed. The sink must not see it."""
         ...
 
     def close(self) -> None:
@@ -69,7 +59,11 @@ class Owner(Protocol):
 
 
 class Pipe:
-    """Moves one direction; also the last outlet of its stages and their host."""
+    """Move bytes in one direction, from a source socket through toxic stages to a sink socket.
+
+    This uses raw non-blocking sockets instead of asyncio transports, because a blackhole must also drop bytes that are
+    already buffered. A byte counts as forwarded once the kernel accepts it for the sink.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, owner: Owner, counters: Counters) -> None:
         self.loop = loop
@@ -88,16 +82,16 @@ class Pipe:
         self._end_due = False
         self._close_at_end = False
 
-    # -- the ends -------------------------------------------------------------------------
+    # -- sockets --------------------------------------------------------------------------
 
     def attach(self, source: socket.socket, sink: socket.socket | None) -> None:
-        """Start moving bytes; without a sink the stream must be silent."""
+        """Start moving bytes. `sink` may be None only if the pipe is blackholed."""
         assert sink is not None or self.silent, "bytes with nowhere to go"
         self.source, self.sink = source, sink
         self._resume()
 
     def shut(self) -> None:
-        """The connection is closed: touch the sockets no more."""
+        """Stop all I/O and drop buffered data, because the connection is closing."""
         self._pause()
         self._stop_writing()
         for stage in self._stages:
@@ -108,7 +102,7 @@ class Pipe:
     # -- stages ---------------------------------------------------------------------------
 
     def add(self, stage: Stage, *, silences: bool) -> None:
-        """Append a stage; one that silences also throws away all bytes that are here."""
+        """Append a stage. With `blackhole`, also discard everything that is buffered."""
         self._stages.append(stage)
         self._link()
         if silences:
@@ -120,7 +114,7 @@ class Pipe:
             self._resume()
 
     def take_out(self, stage: Stage) -> None:
-        """Remove a stage; it hands on what it held."""
+        """Remove a stage, flushing the data that it buffered."""
         stage.release()
         if stage in self._stages:
             self._stages.remove(stage)
@@ -187,15 +181,15 @@ class Pipe:
         elif held <= HELD_BYTES_LOW:
             self._resume()
 
-    # -- writing: the last outlet ---------------------------------------------------------
+    # -- writing (the pipe is the last stage's Outlet) ------------------------------------
 
     def push(self, data: bytes) -> None:
-        """Bytes that passed all stages."""
+        """Write bytes that have passed all stages."""
         self._write(memoryview(data))
         self._after_progress()
 
     def end(self) -> None:
-        """The end passed all stages; it follows the bytes that still wait."""
+        """Send EOF after the remaining buffered bytes."""
         self._end_due = True
         self._flush_end()
 
@@ -272,19 +266,19 @@ class Pipe:
         self._out_bytes = 0
 
     def sink_is_gone(self) -> None:
-        """Writing is over, reading goes on: the other direction is cut and must not notice."""
+        """Stop writing but keep reading, so that the source does not notice the failed sink."""
         self._stop_writing()
         self._forget_output()
         self.done = True
 
-    # -- what stages may ask --------------------------------------------------------------
+    # -- StageHost methods ----------------------------------------------------------------
 
     def discarded(self, count: int) -> None:
-        """A stage threw bytes away."""
+        """Count bytes that a stage discarded."""
         self.counters.discarded += count
 
     def close_at_end(self) -> None:
-        """Close the connection when the end is delivered."""
+        """Close the connection once EOF is delivered."""
         self._close_at_end = True
 
     def close(self) -> None:

@@ -1,8 +1,3 @@
-"""All proxies of one server, and the changes of many at once.
-
-Owns: names, limits, atomic populate, reset.  Must not know: HTTP.
-"""
-
 from __future__ import annotations
 
 from random import Random
@@ -24,20 +19,20 @@ PROXIES_MAX = 4096
 
 
 class NotFound(LookupError):
-    """No proxy or toxic of that name."""
+    """No proxy or toxic has that name."""
 
 
 class Exists(ValueError):
-    """The name is taken."""
+    """A proxy or toxic with that name already exists."""
 
 
 class Registry:
-    """Every proxy by name.
+    """All proxies of one server, by name.
 
     Args:
-        emitter: receives `fault` and `heal` events.
-        seed: chance of all proxies derives from it and the proxy's name.
-        run_id: makes fault ids unique over restarts of the server.
+        emitter: Receives ``fault`` and ``heal`` trace events.
+        seed: Combined with a proxy's name to seed its RNG.
+        run_id: Makes fault IDs unique across server restarts.
     """
 
     def __init__(self, emitter: Emitter, *, seed: int | str = 0, run_id: str = "0") -> None:
@@ -47,11 +42,11 @@ class Registry:
         self._relays: dict[str, Relay] = {}
 
     def relays(self) -> dict[str, Relay]:
-        """All, in order of creation."""
+        """Return all proxies in creation order."""
         return self._relays
 
     def get(self, name: str) -> Relay:
-        """One proxy; raises NotFound."""
+        """Return a proxy. Raises NotFound."""
         try:
             return self._relays[name]
         except KeyError:
@@ -79,12 +74,12 @@ class Registry:
         return relay
 
     async def populate(self, given: Any) -> list[Relay]:
-        """Create all that are absent or differ; when one fails, none of the new ones stays."""
+        """Create or replace the listed proxies. If one fails, delete those that this call created."""
         if not isinstance(given, list):
             raise BadRequest("populate takes a list of proxies")
         specs = [parse_proxy(each) for each in given]
         if len({spec.name for spec in specs}) != len(specs):
-            raise BadRequest("two proxies have one name")
+            raise BadRequest("duplicate proxy name")
         created: list[str] = []
         result: list[Relay] = []
         try:
@@ -106,7 +101,7 @@ class Registry:
         return result
 
     async def update(self, name: str, given: Any) -> Relay:
-        """Change listen, upstream (both drop connections) or enabled."""
+        """Update ``listen``, ``upstream`` or ``enabled``. Changing an address drops all connections."""
         relay = self.get(name)
         if not isinstance(given, dict):
             raise BadRequest("a proxy must be an object")
@@ -134,7 +129,7 @@ class Registry:
         return relay
 
     async def delete(self, name: str) -> None:
-        """Close and forget one proxy."""
+        """Close and remove a proxy."""
         relay = self.get(name)
         relay.end_faults()
         relay.close()
@@ -156,7 +151,7 @@ class Registry:
     # -- toxics ---------------------------------------------------------------------------
 
     def add_toxic(self, proxy: str, given: Any) -> Toxic:
-        """Put a toxic into force; raises NotFound, BadRequest or Exists."""
+        """Add a toxic to a proxy. Raises NotFound, BadRequest or AlreadyExists."""
         relay = self.get(proxy)
         toxic = parse_toxic(given)
         if toxic.name in relay.toxics:
@@ -165,14 +160,14 @@ class Registry:
         return toxic
 
     def get_toxic(self, proxy: str, name: str) -> Toxic:
-        """One toxic; raises NotFound."""
+        """Return a toxic. Raises NotFound."""
         try:
             return self.get(proxy).toxics[name]
         except KeyError:
             raise NotFound("toxic not found") from None
 
     def update_toxic(self, proxy: str, name: str, given: Any) -> Toxic:
-        """Change attributes and toxicity; absent ones stay."""
+        """Update a toxic's attributes and toxicity. Omitted values are unchanged."""
         toxic = self.get_toxic(proxy, name)
         if not isinstance(given, dict):
             raise BadRequest("a toxic must be an object")
@@ -181,7 +176,7 @@ class Registry:
         return toxic
 
     def remove_toxic(self, proxy: str, name: str) -> None:
-        """Take a toxic out of force; raises NotFound."""
+        """Remove a toxic. Raises NotFound."""
         self.get_toxic(proxy, name)
         self.get(proxy).remove_toxic(name)
 

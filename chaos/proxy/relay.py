@@ -1,8 +1,4 @@
-"""One proxy: a listener, its connections, its toxics and its counters.
-
-Owns: applying toxics to living and new connections at one moment, and telling the trace what
-was injected and how many bytes crossed.  Must not know: HTTP.
-"""
+"""Proxies and their registry: listeners, active toxics, byte counters, and ``fault`` and ``heal`` trace events."""
 
 from __future__ import annotations
 
@@ -19,14 +15,14 @@ from chaos.proxy.stages import STAGES
 from chaos.proxy.toxic import STREAMS, BadRequest, ProxySpec, Stream, Toxic, parse_address
 
 CONNECTIONS_MAX = 1024
-"""Connections of one proxy; further ones are closed at once."""
+"""Maximum connections per proxy. Further ones are closed immediately."""
 TOXICS_MAX = 64
 ACCEPTS_AT_ONCE = 64
 BACKLOG = 512
 
 
 class Emitter(Protocol):
-    """Where trace events go (`cluster.trace.Tracer` or a test's list)."""
+    """Receives trace events."""
 
     def emit(self, kind: str, /, **fields: Any) -> object:
         """Record one event."""
@@ -34,7 +30,7 @@ class Emitter(Protocol):
 
 
 class _Injected:
-    """One fault in force: its id, and the counters at its start."""
+    """An active fault: its ID, and the byte counters when it began."""
 
     def __init__(self, id: str, kind: str, forwarded: int, discarded: int) -> None:
         self.id = id
@@ -44,7 +40,7 @@ class _Injected:
 
 
 class Relay:
-    """A proxy of the API; at most one listener at a time."""
+    """One proxy: a listener that forwards to one upstream address, through its toxics."""
 
     def __init__(self, spec: ProxySpec, emitter: Emitter, dice: Random, run_id: str) -> None:
         self.spec = spec
@@ -95,12 +91,12 @@ class Relay:
         self.drop_connections()
 
     def drop_connections(self) -> None:
-        """Close every living connection."""
+        """Close every open connection."""
         for connection in list(self._connections.values()):
             connection.close()
 
     async def drained(self) -> None:
-        """Wait for dials in flight to notice that they were cancelled."""
+        """Wait for cancelled dials to finish."""
         await asyncio.gather(*self._dials, return_exceptions=True)
 
     def _accept(self) -> None:
@@ -112,7 +108,7 @@ class Relay:
                 client, _ = self._listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
-            except OSError:  # out of descriptors: the backlog waits a little
+            except OSError:  # out of file descriptors: pause accepting briefly
                 listener = self._listener
                 loop.remove_reader(listener)
                 loop.call_later(0.1, self._listen_again, listener)
@@ -143,18 +139,18 @@ class Relay:
     # -- toxics ---------------------------------------------------------------------------
 
     def add_toxic(self, toxic: Toxic) -> None:
-        """Put the toxic into force now; when this returns, a silenced stream is silent."""
+        """Apply a toxic to all current and future connections. It is in effect when this returns."""
         if len(self.toxics) >= TOXICS_MAX:
             raise BadRequest(f"a proxy has at most {TOXICS_MAX} toxics")
         self.toxics[toxic.name] = toxic
-        discarded = self._totals(toxic.stream)[1]  # what the cut throws away counts from here
+        discarded = self._totals(toxic.stream)[1]  # the fault's discard count starts here
         for connection in list(self._connections.values()):
             self._infect(connection, toxic)
         self._tell_fault(toxic)
         self._injected[toxic.name].discarded = discarded
 
     def update_toxic(self, toxic: Toxic, attributes: dict[str, int], toxicity: float) -> None:
-        """Change attributes (in place) and toxicity (living connections throw the coin again)."""
+        """Update a toxic. If its toxicity changed, redraw which open connections it affects."""
         throw_again = toxicity != toxic.toxicity
         self._tell_heal(toxic.name)
         toxic.attributes, toxic.toxicity = attributes, toxicity
@@ -170,7 +166,7 @@ class Relay:
         self._tell_fault(toxic)
 
     def remove_toxic(self, name: str) -> None:
-        """Take the toxic out of force; silenced connections close, so that peers dial again."""
+        """Remove a toxic. Blackholed connections are closed, so that peers reconnect."""
         toxic = self.toxics[name]
         crossed = self._crossed(self._injected[name], toxic.stream)
         for connection in list(self._connections.values()):
@@ -194,7 +190,7 @@ class Relay:
     # -- enabled --------------------------------------------------------------------------
 
     async def set_enabled(self, enabled: bool) -> None:
-        """Disabled = connection refused for all; raises OSError when the port is taken again."""
+        """Enable or disable the listener. Raises OSError if the port has been taken in the meantime."""
         if enabled == self.spec.enabled:
             return
         if enabled:
@@ -209,12 +205,12 @@ class Relay:
     # -- the trace ------------------------------------------------------------------------
 
     def document(self) -> dict[str, Any]:
-        """The JSON form of the API."""
+        """Return the proxy as the API's JSON object."""
         spec: dict[str, Any] = msgspec.to_builtins(self.spec)
         return spec | {"toxics": [toxic.document() for toxic in self.toxics.values()]}
 
     def counters_document(self) -> dict[str, Any]:
-        """Bytes by stream, and connections."""
+        """Return the byte and connection counters as a JSON object."""
         streams = {stream: counters.document() for stream, counters in self.counters.items()}
         numbers = {
             "connections": len(self._connections),
@@ -224,7 +220,7 @@ class Relay:
         return streams | numbers
 
     def end_faults(self) -> None:
-        """The proxy goes away: every fault in force ends in the trace."""
+        """Emit a ``heal`` event for every active fault, before the proxy is deleted."""
         for name in list(self._injected):
             self._tell_heal(name)
 

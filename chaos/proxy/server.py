@@ -1,6 +1,7 @@
-"""The proxy as a process: configuration file, API, trace, signals.
+"""The chaos proxy process and its HTTP API.
 
-Owns: starting and ending.  Must not know: what is proxied.
+The API is compatible with Toxiproxy 2.x clients: updates by POST (before 2.6) or PATCH, ``/version`` as JSON (since
+2.7), and bearer tokens (2.13). ``GET /counters`` and ``GET /proxies/{proxy}/counters`` are Skerry extensions.
 """
 
 from __future__ import annotations
@@ -31,11 +32,13 @@ SHUTDOWN_S = 2.0
 
 
 class ProxyConfig(Struct, frozen=True, kw_only=True):
-    """How to run the proxy.
+    """Settings of the proxy process.
 
-    `listen`: ``host:port`` of the API.  `proxies`: a JSON or TOML file, a list of
-    ``{name, listen, upstream}`` (in TOML under ``[[proxies]]``).  `trace`: folder of the trace.
-    `token`: bearer token asked of every caller; None is allowed on loopback only.
+    Attributes:
+        listen: ``host:port`` of the API.
+        proxies: JSON or TOML file with a list of ``{name, listen, upstream}`` (in TOML, ``[[proxies]]``).
+        trace: Directory for the trace.
+        token: Bearer token required from API clients. May be None only on a loopback address.
     """
 
     listen: str = "127.0.0.1:8474"
@@ -47,7 +50,7 @@ class ProxyConfig(Struct, frozen=True, kw_only=True):
 
 
 def load_proxies(path: Path) -> list[dict[str, Any]]:
-    """The proxies of a file; raises ProxyConfigInvalid."""
+    """Load proxy definitions from a JSON or TOML file. Raises ProxyConfigInvalid."""
     try:
         if path.stat().st_size > PROXIES_FILE_BYTES_MAX:
             raise ProxyConfigInvalid(f"{path} is larger than {PROXIES_FILE_BYTES_MAX} bytes")
@@ -67,10 +70,10 @@ def load_proxies(path: Path) -> list[dict[str, Any]]:
 
 
 async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -> int:
-    """Serve until `stop` (or SIGINT, SIGTERM); returns the exit code.
+    """Serve until `stop` is set, or by default until SIGINT or SIGTERM. Return the exit code.
 
     Raises:
-        ProxyConfigInvalid: an address is malformed or taken, or the file is wrong.
+        ProxyConfigInvalid: An address is malformed or in use, or the proxies file is invalid.
     """
     log = structlog.get_logger("chaos.proxy")
     stop = stop or _stop_on_signals()
@@ -88,7 +91,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
         access_log=None,
         shutdown_timeout=SHUTDOWN_S,
         lingering_time=SHUTDOWN_S,
-        auto_decompress=False,  # before the token is looked at, while all that is proxied waits
+        auto_decompress=False,  # it would run before authentication, and stall proxied traffic
     )
     try:
         host, port = _address(config.listen)
@@ -99,7 +102,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
             await web.TCPSite(runner, host, port).start()
         except OSError as error:
             raise ProxyConfigInvalid(f"cannot listen on {config.listen}: {error}", hint="choose another port") from None
-        log.info("chaos proxy serves", listen=config.listen, proxies=len(registry.relays()))
+        log.info("chaos proxy listening", listen=config.listen, proxies=len(registry.relays()))
         await stop.wait()
     finally:
         await runner.cleanup()
@@ -145,7 +148,7 @@ def _stop_on_signals() -> asyncio.Event:
 
 def main_proxy(config: ProxyConfig) -> int:
     """Run the proxy on uvloop until a signal; returns the exit code."""
-    import uvloop  # not at the top: reading traces and scenarios needs no event loop
+    import uvloop  # imported lazily: reading traces and scenarios needs no event loop
 
     code: int = uvloop.run(run_proxy(config))
     return code

@@ -1,12 +1,3 @@
-"""What each toxic does to the bytes of one stream of one connection.
-
-Owns: the behaviour of every toxic, as a stage that takes bytes and hands on bytes later, fewer
-or in other pieces.  Must not know: sockets, HTTP, counters.  Time and chance are injected.
-
-A stage keeps the order.  When its toxic is removed it hands on all it holds; when the stream
-is silenced it drops all it holds.
-"""
-
 from __future__ import annotations
 
 import math
@@ -19,10 +10,10 @@ from chaos.proxy.toxic import Toxic
 
 
 class Cancellable(Protocol):
-    """A timer that has not rung."""
+    """A pending timer."""
 
     def cancel(self) -> None:
-        """Never ring."""
+        """Cancel the timer."""
         ...
 
 
@@ -30,35 +21,35 @@ class Timers(Protocol):
     """The part of an event loop that stages need."""
 
     def time(self) -> float:
-        """Seconds."""
+        """Return the current time in seconds."""
         ...
 
     def call_at(self, when: float, callback: Callable[[], None], /) -> Cancellable:
-        """Ring once at `when`."""
+        """Call back once at `when`."""
         ...
 
 
 class Outlet(Protocol):
-    """Where a stage hands its bytes: the next stage or the socket."""
+    """The destination of a stage's output: the next stage or the socket."""
 
     def push(self, data: bytes) -> None:
-        """Take bytes, in order."""
+        """Accept the next bytes of the stream."""
         ...
 
     def end(self) -> None:
-        """Nothing follows (FIN)."""
+        """Accept EOF (FIN)."""
         ...
 
 
 class Host(Protocol):
-    """What a stage may do to its stream and connection."""
+    """Operations that a stage may perform on its connection."""
 
     def discarded(self, count: int) -> None:
-        """`count` bytes were thrown away."""
+        """Count discarded bytes."""
         ...
 
     def close_at_end(self) -> None:
-        """Close both sides once the end has passed all later stages."""
+        """Close both sides once EOF has passed all later stages."""
         ...
 
     def close(self) -> None:
@@ -71,7 +62,7 @@ class Host(Protocol):
 
 
 class Stage:
-    """Passes everything on; the base of all stages."""
+    """Base class of toxic implementations. Forwards everything unchanged."""
 
     def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
         self.toxic = toxic
@@ -80,33 +71,33 @@ class Stage:
         self.host = host
         self.next: Outlet
         self.held = 0
-        """Bytes taken and not yet handed on."""
+        """Number of bytes buffered in this stage."""
 
     def push(self, data: bytes) -> None:
-        """Take bytes, in order."""
+        """Accept the next bytes of the stream."""
         self.next.push(data)
 
     def end(self) -> None:
-        """Nothing follows."""
+        """Accept EOF."""
         self.next.end()
 
     def update(self) -> None:
-        """The toxic's attributes changed."""
+        """Apply the toxic's changed attributes."""
 
     def release(self) -> None:
-        """The toxic is removed: hand on all that is held."""
+        """Flush all buffered data, because the toxic is being removed."""
 
     def drop(self) -> int:
-        """The stream is silenced: forget all that is held; returns the bytes."""
+        """Discard all buffered data, and return the number of bytes."""
         return 0
 
     def close(self) -> None:
-        """The connection is closed: forget everything, let no timer ring."""
+        """Discard all buffered data and cancel timers, because the connection closed."""
         self.drop()
 
 
 class DelayLine(Stage):
-    """Holds pieces until their time; the base of all stages that delay."""
+    """Base class of stages that queue data until a due time."""
 
     def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
         super().__init__(toxic, timers, dice, host)
@@ -115,31 +106,31 @@ class DelayLine(Stage):
         self._last = 0.0
 
     def put(self, due: float, data: bytes | None) -> None:
-        """Hand `data` (None = the end) on at `due`, but never before what came earlier."""
+        """Forward `data` (None for EOF) at `due`, but never ahead of earlier data."""
         due = self._last = max(due, self._last)
         self._queue.append((due, data))
         self.held += len(data or b"")
         self._arm()
 
     def end(self) -> None:
-        """The end waits behind the bytes."""
+        """Queue EOF behind the buffered data."""
         self.put(self.timers.time(), None)
 
     def release(self) -> None:
-        """Hand on everything now."""
+        """Forward everything now."""
         self._disarm()
         while self._queue:
             self._hand_on()
 
     def drop(self) -> int:
-        """Forget everything."""
+        """Discard the queue."""
         self._disarm()
         self._queue.clear()
         dropped, self.held = self.held, 0
         return dropped
 
     def update(self) -> None:
-        """Plan again what is held, under the new attributes."""
+        """Reschedule the buffered data under the new attributes."""
         self._disarm()
         waiting, self._last, self.held = list(self._queue), 0.0, 0
         self._queue.clear()
@@ -168,24 +159,24 @@ class DelayLine(Stage):
 
     def _ring(self) -> None:
         self._timer = None
-        now = self.timers.time() + 1e-4  # a timer may ring a clock tick early
+        now = self.timers.time() + 1e-4  # a timer may fire one clock tick early
         while self._queue and self._queue[0][0] <= now:
             self._hand_on()
         self._arm()
 
 
 class Latency(DelayLine):
-    """Every piece arrives `latency` ± `jitter` ms later, in order."""
+    """Delay data by ``latency`` ± ``jitter`` ms, preserving order."""
 
     def push(self, data: bytes) -> None:
-        """Delay by the time since arrival, so that a stream stays pipelined."""
+        """Delay each chunk from its own arrival, so that delays do not add up."""
         jitter = self.toxic.attributes["jitter"]
         delay = self.toxic.attributes["latency"] + (self.dice.uniform(-jitter, jitter) if jitter else 0.0)
         self.put(self.timers.time() + max(0.0, delay) / 1000, data)
 
 
 class Bandwidth(DelayLine):
-    """At most `rate` KB (1,000 bytes) a second."""
+    """Limit throughput to ``rate`` KB/s (1 KB = 1,000 bytes)."""
 
     PIECE_S = 0.02
 
@@ -194,7 +185,7 @@ class Bandwidth(DelayLine):
         self._free_at = 0.0
 
     def push(self, data: bytes) -> None:
-        """Cut into pieces of 20 ms each and pace them."""
+        """Split the data into 20 ms chunks and pace them."""
         rate = self.toxic.attributes["rate"] * 1000
         if rate == 0:
             self.put(math.inf, data)
@@ -206,16 +197,16 @@ class Bandwidth(DelayLine):
             self.put(self._free_at, piece)
 
     def update(self) -> None:
-        """Pace anew from now."""
+        """Restart pacing from now."""
         self._free_at = 0.0
         super().update()
 
 
 class Slicer(DelayLine):
-    """Pieces of `average_size` ± `size_variation` bytes, `delay` µs apart."""
+    """Split data into chunks of ``average_size`` ± ``size_variation`` bytes, ``delay`` µs apart."""
 
     def push(self, data: bytes) -> None:
-        """Cut, and space the pieces out."""
+        """Split the data and schedule the chunks."""
         attributes, start = self.toxic.attributes, 0
         due = max(self.timers.time(), self._last)
         while start < len(data):
@@ -227,33 +218,33 @@ class Slicer(DelayLine):
 
 
 class SlowClose(DelayLine):
-    """The end arrives `delay` ms late; bytes are not held."""
+    """Delay EOF by ``delay`` ms. Data is not delayed."""
 
     def push(self, data: bytes) -> None:
-        """Bytes pass."""
+        """Forward data immediately."""
         self.next.push(data)
 
     def end(self) -> None:
-        """The end waits."""
+        """Delay EOF."""
         self.put(self.timers.time() + self.toxic.attributes["delay"] / 1000, None)
 
 
 class Hold(DelayLine):
-    """Keeps everything until the toxic is removed; the sender sees a stall, no byte is lost."""
+    """Buffer everything until the toxic is removed. The stream stalls, but no data is lost."""
 
     def push(self, data: bytes) -> None:
-        """Keep."""
+        """Buffer the data indefinitely."""
         self.put(math.inf, data)
 
     def end(self) -> None:
-        """Keep the end too."""
+        """Buffer EOF indefinitely."""
         self.put(math.inf, None)
 
 
 class Timeout(Stage):
-    """Not a byte passes; after `timeout` ms (0 = never) the connection is closed.
+    """Blackhole the stream, and close the connection after ``timeout`` ms (0 means never).
 
-    The pipe itself discards the bytes of a silenced stream, so nothing comes here.
+    The pipe discards the data itself, so none reaches this stage.
     """
 
     def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
@@ -262,18 +253,18 @@ class Timeout(Stage):
         self.update()
 
     def update(self) -> None:
-        """Start the time again."""
+        """Restart the timer."""
         self._disarm()
         if wait_ms := self.toxic.attributes["timeout"]:
             self._timer = self.timers.call_at(self.timers.time() + wait_ms / 1000, self.host.close)
 
     def release(self) -> None:
-        """As in Toxiproxy the connection is closed, so that peers dial again."""
+        """Close the connection, as Toxiproxy does, so that peers reconnect."""
         self._disarm()
         self.host.close()
 
     def close(self) -> None:
-        """A closed connection needs no timer."""
+        """Cancel the timer."""
         self._disarm()
 
     def _disarm(self) -> None:
@@ -283,38 +274,38 @@ class Timeout(Stage):
 
 
 class ResetPeer(Stage):
-    """`timeout` ms after the first byte both sides get RST; no byte passes."""
+    """Discard all data, and send RST to both sides ``timeout`` ms after the first byte."""
 
     def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
         super().__init__(toxic, timers, dice, host)
         self._timer: Cancellable | None = None
 
     def push(self, data: bytes) -> None:
-        """Start the time at the first byte."""
+        """Discard the data, starting the timer at the first byte."""
         self.host.discarded(len(data))
         if self._timer is None:
             wait_s = self.toxic.attributes["timeout"] / 1000
             self._timer = self.timers.call_at(self.timers.time() + wait_s, self.host.reset)
 
     def end(self) -> None:
-        """An end without a byte passes."""
+        """Forward EOF only if no data was discarded."""
         if self._timer is None:
             self.next.end()
 
     def release(self) -> None:
-        """Removed before the time: bytes are missing, so the connection cannot go on."""
+        """Reset the connection now if data was discarded, because the stream is no longer intact."""
         if self._timer is not None:
             self._timer.cancel()
             self.host.reset()
 
     def close(self) -> None:
-        """A closed connection needs no timer."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
 
 
 class LimitData(Stage):
-    """After `bytes` bytes the connection is closed."""
+    """Close the connection after forwarding ``bytes`` bytes."""
 
     def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
         super().__init__(toxic, timers, dice, host)
@@ -322,7 +313,7 @@ class LimitData(Stage):
         self._over = False
 
     def push(self, data: bytes) -> None:
-        """Pass what is left of the limit."""
+        """Forward data up to the limit."""
         left = max(0, self.toxic.attributes["bytes"] - self._passed)
         self._passed += min(left, len(data))
         if left:
@@ -334,7 +325,7 @@ class LimitData(Stage):
             self.next.end()
 
     def end(self) -> None:
-        """The end passes once."""
+        """Forward EOF, unless reaching the limit already did."""
         if not self._over:
             self.next.end()
 

@@ -1,9 +1,8 @@
-"""Toxics as checked data: names, attributes and bounds of Toxiproxy's HTTP API.
+"""Toxics (Toxiproxy's term for network faults): validation of their JSON, and their implementations.
 
-Owns: what a proxy and a toxic may look like in JSON, and the words for what is wrong with it.
-Must not know: sockets, HTTP, or how a toxic does its work (`chaos.proxy.stages`).
-
-Unlike Toxiproxy, an unknown attribute is refused: a misspelt fault is no fault.
+Each toxic is implemented as a `Stage` that delays, splits or drops the bytes of one direction of one connection,
+without reordering them. Unlike Toxiproxy, unknown attributes are rejected, so that a typo cannot silently disable a
+fault.
 """
 
 from __future__ import annotations
@@ -14,26 +13,26 @@ import msgspec
 from msgspec import Struct
 
 Stream = Literal["upstream", "downstream"]
-"""`upstream`: bytes from the client to the server; `downstream`: the answers."""
+"""``upstream`` is client to server; ``downstream`` is server to client."""
 STREAMS: tuple[Stream, ...] = ("upstream", "downstream")
 
-#: Attributes of each type, with the default and the largest value allowed.
+# Toxic type -> attribute -> (default, maximum).
 ATTRIBUTES: dict[str, dict[str, tuple[int, int]]] = {
     "latency": {"latency": (0, 3_600_000), "jitter": (0, 3_600_000)},  # ms
     "bandwidth": {"rate": (0, 1 << 30)},  # KB/s; 0 lets nothing through
     "slow_close": {"delay": (0, 3_600_000)},  # ms
-    "timeout": {"timeout": (0, 86_400_000)},  # ms; 0 = silent until removed
+    "timeout": {"timeout": (0, 86_400_000)},  # ms; 0 = blackhole until removed
     "reset_peer": {"timeout": (0, 3_600_000)},  # ms after the first byte
     "slicer": {"average_size": (1, 1 << 30), "size_variation": (0, 1 << 30), "delay": (0, 3_600_000_000)},  # bytes, µs
     "limit_data": {"bytes": (0, 1 << 50)},
-    "hold": {},  # ours: keeps the bytes and delivers them, in order, when it is removed
+    "hold": {},  # Skerry extension: buffers data until the toxic is removed
 }
 
 NAME_LENGTH_MAX = 128
 
 
 class BadRequest(ValueError):
-    """The JSON does not describe a proxy or toxic; the text says why."""
+    """The JSON is not a valid proxy or toxic."""
 
 
 class Toxic(Struct):
@@ -46,11 +45,11 @@ class Toxic(Struct):
     attributes: dict[str, int]
 
     def silences(self) -> bool:
-        """Whether not one byte may pass (until it is removed, or closes the connection)."""
+        """Return whether this toxic drops all traffic."""
         return self.type == "timeout"
 
     def document(self) -> dict[str, Any]:
-        """The JSON form of the API."""
+        """Return the toxic as the API's JSON object."""
         return msgspec.to_builtins(self)  # type: ignore[no-any-return]
 
 
@@ -63,7 +62,7 @@ def _whole(value: Any, name: str) -> int:
 
 
 def check_attributes(kind: str, given: Any, base: dict[str, int] | None = None) -> dict[str, int]:
-    """All attributes of a toxic of type `kind`: defaults, then `base`, then what is `given`."""
+    """Validate the `given` attributes, and merge them over `base` and the defaults for `kind`."""
     known = ATTRIBUTES[kind]
     if given is None:
         given = {}
@@ -83,14 +82,14 @@ def check_attributes(kind: str, given: Any, base: dict[str, int] | None = None) 
 
 
 def check_toxicity(value: Any) -> float:
-    """A probability."""
+    """Validate a toxicity: the probability that the toxic affects a connection."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         raise BadRequest("toxicity must be a number in 0..1")
     return float(value)
 
 
 def check_name(value: Any, what: str) -> str:
-    """A name that fits into a URL and a metric label."""
+    """Validate a name for use in a URL and a metric label."""
     if not isinstance(value, str) or not value:
         raise BadRequest(f"missing required field: {what}")
     if len(value) > NAME_LENGTH_MAX or not value.isprintable() or "/" in value:
@@ -99,7 +98,7 @@ def check_name(value: Any, what: str) -> str:
 
 
 def parse_toxic(given: Any) -> Toxic:
-    """A toxic from the body of its creation; raises BadRequest."""
+    """Parse the body of a create-toxic request. Raises BadRequest."""
     if not isinstance(given, dict):
         raise BadRequest("a toxic must be an object")
     kind = given.get("type")
@@ -121,7 +120,7 @@ def parse_toxic(given: Any) -> Toxic:
 
 
 def parse_address(value: Any, what: str) -> tuple[str, int]:
-    """``host:port`` as a pair; raises BadRequest."""
+    """Parse ``host:port``. Raises BadRequest."""
     if not isinstance(value, str) or not value:
         raise BadRequest(f"missing required field: {what}")
     host, colon, port = value.rpartition(":")
@@ -131,7 +130,7 @@ def parse_address(value: Any, what: str) -> tuple[str, int]:
 
 
 class ProxySpec(Struct):
-    """A proxy as asked for."""
+    """The configuration of one proxy."""
 
     name: str
     listen: str
@@ -140,7 +139,7 @@ class ProxySpec(Struct):
 
 
 def parse_proxy(given: Any) -> ProxySpec:
-    """A proxy from the body of its creation; raises BadRequest."""
+    """Parse the body of a create-proxy request. Raises BadRequest."""
     if not isinstance(given, dict):
         raise BadRequest("a proxy must be an object")
     enabled = given.get("enabled")

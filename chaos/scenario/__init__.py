@@ -1,1 +1,1 @@
-"""Scenarios: what to break when, under which load, and what must hold."""
+"""Chaos scenarios: a fault schedule, a client load and the expectations that must hold."""

@@ -1,7 +1,6 @@
-"""What a scenario needs of the cluster that it breaks, whoever runs it.
+"""The interfaces through which a scenario controls a cluster: its API, links, processes and trace.
 
-Owns: the protocols of a backend: calls to its replicas, its links, its processes, its trace.
-Must not know: an implementation (`chaos.scenario.live` breaks real processes, `chaos.sim.scenarios` simulated ones).
+There are two implementations: one for real processes and one for the simulator.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from chaos.links import Matrix, Pair
 
 
 class NotSent(ConnectionError):
-    """The call certainly reached nobody."""
+    """The request definitely did not reach a replica."""
 
 
 class Unanswered(ConnectionError):
-    """Nobody knows what became of the call; `code` says how it ended."""
+    """The request got no response, so its outcome is unknown. `code` names the failure."""
 
     def __init__(self, code: str) -> None:
         super().__init__(code)
@@ -27,14 +26,14 @@ class Unanswered(ConnectionError):
 
 
 class Answer(Struct, frozen=True):
-    """An answer of a replica's API; `document` is what its JSON says."""
+    """An API response. `document` is the decoded JSON body."""
 
     status: int
     document: Any
 
 
 class Emitter(Protocol):
-    """Where trace events go."""
+    """A sink for trace events."""
 
     def emit(self, kind: str, /, **fields: Any) -> object:
         """Record one event."""
@@ -42,48 +41,48 @@ class Emitter(Protocol):
 
 
 class Api(Protocol):
-    """The APIs of all replicas, by replica id."""
+    """A client for the APIs of all replicas."""
 
     @property
     def replicas(self) -> tuple[str, ...]:
-        """Their ids, sorted."""
+        """The replica IDs, sorted."""
         ...
 
     async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
-        """GET, or POST where there is a body.
+        """Send a GET request, or a POST if `body` is given.
 
         Raises:
-            NotSent: no connection came about.
-            Unanswered: it may have been carried out.
+            NotSent: The connection could not be established.
+            NoResponse: The request may or may not have taken effect.
         """
         ...
 
 
 class Links(Protocol):
-    """The directed links, and breaking them; a fault is named by its id."""
+    """Fault injection on directed links. `fault` is an ID to pass to `heal`."""
 
     async def matrix(self) -> Matrix:
-        """The links there are."""
+        """Return the links that exist."""
         ...
 
     async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Not a byte passes on these links until `heal`."""
+        """Block all traffic on these links until `heal`."""
         ...
 
     async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Messages on these links arrive late until `heal`."""
+        """Delay messages on these links until `heal`."""
         ...
 
     async def heal(self, fault: str) -> None:
-        """Remove what `fault` put into force."""
+        """Undo the fault with this ID."""
         ...
 
 
 class Processes(Protocol):
-    """Control of the processes; their names are node ids (``n1``, ``a2``)."""
+    """Control of the cluster's processes, which are named by ID (``n1``, ``a2``)."""
 
     async def kill(self, name: str) -> None:
-        """SIGKILL; returns once the process is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         ...
 
     async def start(self, name: str) -> None:
@@ -91,20 +90,20 @@ class Processes(Protocol):
         ...
 
     async def pause(self, name: str) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP."""
         ...
 
     async def resume(self, name: str) -> object:
-        """SIGCONT."""
+        """Send SIGCONT."""
         ...
 
     async def pids(self) -> dict[str, int]:
-        """Process name → pid, of those that run."""
+        """Return the PID of each running process, by name."""
         ...
 
 
 class Backend(Struct, frozen=True):
-    """One cluster, as a scenario breaks it."""
+    """The handles that a scenario needs on one cluster."""
 
     name: str
     api: Api

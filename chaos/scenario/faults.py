@@ -1,8 +1,4 @@
-"""Carrying out the faults of a scenario, as leases that end.
-
-Owns: from selector to nodes at fire time, from fault to links or processes, and undoing it.
-Must not know: the load, the verdict.
-"""
+"""Inject and heal the faults of a scenario. Jepsen calls this component the nemesis."""
 
 from __future__ import annotations
 
@@ -20,13 +16,13 @@ from raft.errors import SkerryError
 
 
 class Injector:
-    """Fires and heals; remembers what is in force, so that everything can be healed.
+    """Inject faults and track the active ones, so that all of them can be healed.
 
-    A fault is told before anything of it is in force, and its end when nothing is any more.  The end tells for how long
-    all of it was in force: links are cut one after the other.
+    The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
+    are cut one at a time, so the `heal` event also records how long the fault was fully in effect.
 
     Attributes:
-        fired: fault id → the nodes it hit.
+        injected: The affected nodes, by fault ID.
     """
 
     def __init__(self, backend: Backend, view: View, dice: Random, run: str) -> None:
@@ -41,10 +37,10 @@ class Injector:
         self.fired: dict[str, tuple[str, ...]] = {}
 
     async def fire(self, lease: Lease) -> str:
-        """Put a fault into force; returns what it hit, in words.
+        """Inject a fault and return a description of what it affected.
 
         Raises:
-            SkerryError: nobody holds the role, no such link, or the backend refuses.
+            SkerryError: No node has the selected role, the link does not exist, or the backend failed.
         """
         step, fault = lease.step, f"{self._run}-{lease.id}"
         if step.fault in ("kill", "pause"):
@@ -69,7 +65,7 @@ class Injector:
         return words
 
     async def heal(self, id: str) -> None:
-        """End one fault; harmless if it is not in force."""
+        """Heal one fault. Do nothing if it is not active."""
         found = self._in_force.get(id)
         if found is None:
             return
@@ -96,7 +92,7 @@ class Injector:
         )
 
     async def heal_all(self) -> list[str]:
-        """End every fault in force, whatever fails in between; returns what could not be healed."""
+        """Heal every active fault, continuing after errors. Return the errors."""
         failures = []
         for id in list(self._in_force):
             try:
@@ -106,7 +102,7 @@ class Injector:
         return failures
 
     async def _links_of(self, step: Step) -> tuple[tuple[str, ...], Sequence[Pair], dict[str, Any]]:
-        """(nodes told as the target, links, arguments for the trace)."""
+        """Resolve a network fault to (target nodes, links, trace arguments)."""
         roles, matrix = await self._view.roles(), await self._links.matrix()
         if step.fault == "partition":
             bridge = resolve(step.bridge, roles, self._dice) if step.bridge else ()
@@ -124,7 +120,7 @@ class Injector:
         return sources, matrix.directed(sources, targets), args
 
     def _tell(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
-        """A process fault is told once a node, a link fault once (its proxies tell theirs)."""
+        """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
         rule = {"kill": "SIGKILL", "pause": "SIGSTOP"}.get(step.fault or "", "scenario")
         targets = list(nodes) if step.fault in ("kill", "pause") else [",".join(nodes)]
         for target in targets:

@@ -1,8 +1,3 @@
-"""The scenarios that come with Skerry, and files of users.
-
-Owns: where scenario files are.  Must not know: what they mean.
-"""
-
 from __future__ import annotations
 
 from importlib import resources
@@ -15,7 +10,7 @@ _SUFFIX = ".toml"
 
 
 def scenarios() -> list[Scenario]:
-    """All built-in scenarios, by name."""
+    """Return the built-in scenarios, sorted by name."""
     found = [
         entry for entry in resources.files("chaos").joinpath("scenarios").iterdir() if entry.name.endswith(_SUFFIX)
     ]
@@ -26,18 +21,18 @@ def scenarios() -> list[Scenario]:
 
 
 def load_scenario(name_or_path: str) -> Scenario:
-    """A built-in scenario by name, or one from a TOML file.
+    """Load a built-in scenario by name, or a scenario file by path.
 
     Raises:
-        ScenarioInvalid: no such scenario, or the file is wrong.
+        ScenarioInvalid: The scenario does not exist or is invalid.
     """
     if name_or_path.endswith(_SUFFIX) or "/" in name_or_path:
         try:
             text = Path(name_or_path).read_text(encoding="utf-8")
         except (OSError, UnicodeDecodeError) as error:
-            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="give a TOML file") from None
+            raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
         return parse_scenario(text, name_or_path)
     known = {scenario.name: scenario for scenario in scenarios()}
     if name_or_path not in known:
-        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"there are: {', '.join(known)}")
+        raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {', '.join(known)}")
     return known[name_or_path]

@@ -1,8 +1,4 @@
-"""Scenarios against real processes, with the chaos proxy in their links.
-
-Owns: the live backend (HTTP by aiohttp, links by toxics), its trace, and healing everything by hand.
-Must not know: the order of a run (`chaos.scenario.runner`), or how a cluster is found and started.
-"""
+"""Run scenarios against real processes whose links pass through the chaos proxy."""
 
 from __future__ import annotations
 
@@ -38,21 +34,21 @@ class Cluster(Processes, Protocol):
     chaos_api: str
     """Base URL of the proxy's API."""
     chaos_token: str | None
-    """Asked for by the proxy's API; None = it asks for none."""
+    """Token for the proxy's API, or None if it needs none."""
     trace: Path
-    """Local folder of the run's trace."""
+    """Local directory for the run's trace."""
 
     async def resume(self, name: str) -> bool:
-        """SIGCONT; returns whether it was paused."""
+        """Send SIGCONT and return whether the process was paused."""
         ...
 
     async def collect_trace(self) -> None:
-        """Bring what the processes have written so far into `trace`."""
+        """Copy the trace files written so far into `trace`."""
         ...
 
 
 class HttpApi:
-    """The APIs of a live cluster's replicas."""
+    """An HTTP client for the replicas of a live cluster."""
 
     def __init__(self, apis: dict[str, str], session: aiohttp.ClientSession) -> None:
         self._apis = apis
@@ -60,11 +56,11 @@ class HttpApi:
 
     @property
     def replicas(self) -> tuple[str, ...]:
-        """Their ids, sorted."""
+        """The replica IDs, sorted."""
         return tuple(sorted(self._apis))
 
     async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
-        """GET, or POST where there is a body."""
+        """Send a GET request, or a POST if `body` is given."""
         method = "GET" if body is None else "POST"
         try:
             async with asyncio.timeout(timeout_s):
@@ -81,13 +77,13 @@ class HttpApi:
 async def run_scenario(
     scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Say = silent
 ) -> RunResult:
-    """Run one scenario and judge it; heals on every way out, also when cancelled.
+    """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
     Args:
-        scenario: checked.
-        cluster: running, with the chaos proxy in its links.
-        seed: of every choice; None = the scenario's own.
-        say: told about progress, a line at a time.
+        scenario: A validated scenario.
+        cluster: A running cluster whose links pass through the chaos proxy.
+        seed: Overrides the scenario's seed.
+        say: Called with each line of progress output.
     """
     chosen = scenario.seed if seed is None else seed
     incarnation = new_incarnation(SystemDice())
@@ -100,7 +96,7 @@ async def run_scenario(
             run = Run(scenario, backend, f"c{incarnation}", Random(f"scenario:{chosen}"), say)  # noqa: S311
             await run.carry_out()
         tracer.close()
-        await asyncio.sleep(FLUSH_MS / 1000)  # the cluster goes on; its last events reach the files by then
+        await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
         await cluster.collect_trace()
         trace = await asyncio.to_thread(read_trace, cluster.trace)
         return await asyncio.to_thread(judge, scenario, trace, run, str(cluster.trace))
@@ -114,19 +110,19 @@ def _session(cluster: Cluster) -> aiohttp.ClientSession:
 
 
 async def heal_links(chaos_api: str, chaos_token: str | None) -> list[str]:
-    """Remove every toxic and enable every proxy; returns what was in force."""
+    """Remove every toxic and enable every proxy. Return the faults that were active."""
     return await ProxyLinks(ToxiproxyClient(chaos_api, token=chaos_token)).heal_all()
 
 
 async def heal_everything(cluster: Cluster) -> list[str]:
-    """Remove every toxic, resume every replica and agent, start those that are down; returns what was done."""
+    """Remove every toxic, resume paused processes and start stopped ones. Return the actions taken."""
     healed = await heal_links(cluster.chaos_api, cluster.chaos_token)
     running = await cluster.pids()
     async with _session(cluster) as session:
         agents = (await View(HttpApi(cluster.apis, session)).roles()).agents
     for name in running:
         if name != "proxy" and await cluster.resume(name):
-            healed.append(f"{name} goes on")
+            healed.append(f"{name} resumed")
     for name in (*cluster.apis, *agents):
         if name not in running:
             await cluster.start(name)
@@ -136,8 +132,8 @@ async def heal_everything(cluster: Cluster) -> list[str]:
 
 
 def tell_healed(directory: Path) -> None:
-    """End the faults of scenarios that did not live to heal them, so that the trace says no longer that they last."""
-    with contextlib.suppress(TraceUnreadable):  # also where no scenario ran
+    """Trace a `heal` event for each fault that an interrupted scenario left open."""
+    with contextlib.suppress(TraceUnreadable):  # no scenario has run yet
         trace = read_trace(directory, "client-*.jsonl")
         ended = {event.text("id") for event in trace.kind("heal")}
         lasting = [event for event in trace.kind("fault") if event.text("id") not in ended]

@@ -1,10 +1,7 @@
-"""Clients that submit jobs to every replica, also to those cut off, and write down what they were told.
+"""Generate client load: submit jobs to every replica, even partitioned ones, and trace each operation.
 
-Owns: the rate, the request ids, the `op` events of the clients.  Must not know: faults.
-
-Phases: ``invoke`` sent; ``ok`` acknowledged, with index and version; ``fail`` certainly not
-done; ``info`` nobody knows.  A request whose outcome is unknown is asked again under its id, at any
-replica, which either resolves it or makes it happen.
+Operations have Jepsen's phases: ``invoke`` (sent), ``ok`` (acknowledged), ``fail`` (definitely not applied) and
+``info`` (outcome unknown). An ``info`` request is retried with the same request ID on any replica.
 """
 
 from __future__ import annotations
@@ -17,20 +14,20 @@ from chaos.scenario.measures import LOAD_STARTED, LOAD_STOPPED
 from chaos.scenario.model import Load, seconds
 
 ASK_AGAIN_S = 10.0
-"""How long unknown outcomes may take to resolve after the heal."""
+"""Time allowed for resolving unknown outcomes after the last heal."""
 ASK_AGAIN_AFTER_S = 0.5
 STOP_TIMEOUT_S = 3.0
 INFLIGHT_MAX = 64
-"""Requests of one client under way; past this it skips a turn."""
+"""Maximum concurrent requests per client. A client at the limit skips its next request."""
 
 
 class LoadGenerator:
-    """One client a replica, together at the scenario's rate.
+    """Run one client per replica. Together they submit at the scenario's rate.
 
     Attributes:
-        asked: requests sent so far.
-        acknowledged: (loop time, index) of every acknowledged write, in order.
-        unknown: request id → job, of those that nobody answered.
+        sent: Number of requests sent.
+        acknowledged: (loop time, log index) of every acknowledged write, in order.
+        unknown: Job names of the requests with an unknown outcome, by request ID.
         accepted: IDs of the jobs with an acknowledged submission.
     """
 
@@ -49,7 +46,7 @@ class LoadGenerator:
         self._to_stop: set[str] = set()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Submit until `stop`, then wait for what is under way."""
+        """Submit jobs until `stop` is set, then wait for the requests in flight."""
         self._trace.emit("note", text=LOAD_STARTED, run=self._run)
         async with asyncio.TaskGroup() as tasks:
             for number, replica in enumerate(self._api.replicas):
@@ -83,7 +80,7 @@ class LoadGenerator:
         return f"{self._run}-{sequence % jobs}"
 
     async def _ask_again(self, stop: asyncio.Event) -> None:
-        """Ask for unknown outcomes soon: a job remembers its latest request ids only."""
+        """Retry unknown outcomes promptly, because a job remembers only its latest request IDs."""
         turn = 0
         while not await _is_set_within(stop, ASK_AGAIN_AFTER_S):
             for request, job in list(self.unknown.items())[:INFLIGHT_MAX]:
@@ -125,7 +122,7 @@ class LoadGenerator:
     async def _call(
         self, replica: str, path: str, body: dict[str, Any], timeout_s: float
     ) -> tuple[str, dict[str, Any], str]:
-        """(phase, value, code) of one request."""
+        """Send one request and return (phase, value, error code)."""
         try:
             answer = await self._api.ask(replica, path, body=body, timeout_s=timeout_s)
         except NotSent:
@@ -141,7 +138,7 @@ class LoadGenerator:
         return phase, {}, str(found.get("code", answer.status))
 
     async def resolve_unknown(self) -> int:
-        """Ask every unknown request again under its id; returns how many stay unknown."""
+        """Retry every request with an unknown outcome. Return how many remain unknown."""
         try:
             async with asyncio.timeout(ASK_AGAIN_S):
                 while self.unknown:
@@ -169,7 +166,7 @@ class LoadGenerator:
 
 
 async def _is_set_within(event: asyncio.Event, wait_s: float) -> bool:
-    """Wait for the event, at most `wait_s`; whether it is set."""
+    """Wait up to `wait_s` for the event and return whether it is set."""
     if wait_s > 0 and not event.is_set():
         try:
             async with asyncio.timeout(wait_s):

@@ -1,9 +1,4 @@
-"""What a run cost, counted from its trace.
-
-Owns: the metrics of DESIGN.md §13 and what was reached (`sometimes`).  Must not know: files, clusters.
-
-Units are milliseconds where the name says so.  None = the trace does not tell.
-"""
+"""Compute a scenario run's metrics (downtime, lost writes, replacement time) and coverage from its trace."""
 
 from __future__ import annotations
 
@@ -27,7 +22,7 @@ def _faults(trace: Trace, run: str) -> list[Event]:
 
 
 def _requests(trace: Trace, run: str, phase: str) -> dict[str, Event]:
-    """The first event of this phase for each submission, as its client saw it: a response may never arrive."""
+    """Return the first client-side event of this phase for each submission, by request ID."""
     found: dict[str, Event] = {}
     for event in trace.kind("op"):
         by_client = event.text("id").startswith(f"{run}.") and not event.text("client").startswith("api-")
@@ -69,7 +64,7 @@ def metrics(trace: Trace, run: str) -> dict[str, int | None]:
 
 
 def _of_replacements(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:
-    """How soon others took over, and how long (at least) nobody ran in between; None if nobody had to."""
+    """Measure how soon replacements started, and their gap or overlap with the attempts they replaced."""
     found = replacements(trace, run)
     gaps = [gap for older, newer in found if (gap := gap_ms(older, newer)) is not None]
     return {
@@ -81,7 +76,7 @@ def _of_replacements(trace: Trace, run: str, start: int | None) -> dict[str, int
 
 
 def _elections(trace: Trace) -> list[Event]:
-    """The first `leader` event of every term."""
+    """Return the first `leader` event of every term."""
     terms: dict[int, Event] = {}
     for event in trace.kind("role"):
         if event.f.get("role") == "leader":
@@ -138,7 +133,7 @@ def _leader_changed(trace: Trace, start_ms: int) -> bool:
 
 
 def sometimes(trace: Trace, run: str) -> dict[str, bool]:
-    """Which situations the run reached; a scenario that misses its own proves little."""
+    """Return which coverage points the run reached. A run that misses the expected ones proves little."""
     faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
     sent = _requests(trace, run, "invoke")

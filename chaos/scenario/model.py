@@ -1,9 +1,6 @@
-"""The scenario file: TOML, checked strictly.
+"""The scenario file format (TOML): schema, validation and loading of built-in and user scenarios.
 
-Owns: its schema, its units, and the words for what is wrong in it.  Must not know: clusters,
-backends, how anything is carried out.
-
-A fault is a lease: it ends after `for`, or at a later ``heal = "<its id>"``.
+Every fault must end, either after its `for` duration or at a later ``heal = "<fault id>"`` step.
 """
 
 from __future__ import annotations
@@ -44,18 +41,18 @@ FaultKind = Literal["partition", "cut", "isolate", "delay", "kill", "pause"]
 
 
 class ClusterShape(Struct, frozen=True, forbid_unknown_fields=True):
-    """The smallest cluster that the scenario makes sense on."""
+    """The minimum cluster size that the scenario needs."""
 
     replicas: Annotated[int, Meta(ge=1, le=5)] = 3
     agents: Annotated[int, Meta(ge=0, le=1000)] = 0
 
 
 class Load(Struct, frozen=True, forbid_unknown_fields=True):
-    """Submissions by HTTP to every replica in turn, also to those cut off."""
+    """The client load: job submissions, sent to every replica in turn."""
 
     rate: str = "20/s"
     jobs: Annotated[int, Meta(ge=1, le=1000)] = 32
-    """Different jobs; each is submitted again and again under new request ids."""
+    """Number of distinct jobs. Each is resubmitted repeatedly with new request IDs."""
     order: Literal["round-robin", "sequential"] = "round-robin"
     """`sequential` gives each job an equal slice of the duration, so new allocations are needed throughout the run."""
     replicas: Annotated[int, Meta(ge=0, le=100)] = 0
@@ -69,14 +66,14 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def per_second(self) -> float:
-        """Submissions a second, all clients together."""
+        """Total submissions per second across all clients."""
         found = _RATE.fullmatch(self.rate)
         assert found is not None, "checked when parsed"
         return float(found.group(1))
 
 
 class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "from", "for_": "for"}):
-    """At `t`: a fault, or the heal of one."""
+    """One step of the schedule: inject or heal a fault at time `t`."""
 
     t: str
     id: Id | None = None
@@ -85,7 +82,7 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
     for_: str | None = None
     groups: tuple[str, ...] = ()
     bridge: str | None = None
-    """Of a partition: nodes that belong to no group and hear all."""
+    """For a partition: nodes outside all groups that stay connected to every group."""
     from_: str | None = None
     to: str | None = None
     target: str | None = None
@@ -94,12 +91,12 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True, rename={"from_": "fr
 
     @property
     def selectors(self) -> list[str]:
-        """All that it names nodes by."""
+        """All node selectors that the step uses."""
         return [each for each in (*self.groups, self.bridge, self.from_, self.to, self.target) if each is not None]
 
 
 class Expect(Struct, frozen=True, forbid_unknown_fields=True):
-    """What must hold: always (checkers), eventually after the last heal, sometimes, within a budget."""
+    """Expectations: invariants (`always`), recovery deadlines (`eventually`), coverage (`sometimes`), metric limits."""
 
     always: tuple[str, ...] = ()
     eventually: dict[str, str] = field(default_factory=dict)
@@ -130,7 +127,7 @@ class Lease(Struct, frozen=True):
 
 
 def seconds(text: str, where: str) -> float:
-    """A duration such as ``500ms``, ``5s``, ``2m``; raises ScenarioInvalid."""
+    """Parse a duration such as ``500ms``, ``5s`` or ``2m``. Raise ScenarioInvalid if it is malformed."""
     found = _DURATION.fullmatch(text)
     if found is None:
         raise ScenarioInvalid(f"{where}: {text!r} is not a duration", hint='write it like "500ms", "5s" or "2m"')
@@ -141,21 +138,21 @@ def seconds(text: str, where: str) -> float:
 
 
 def parse_scenario(text: str, source: str) -> Scenario:
-    """Read and check a scenario.
+    """Parse and validate a scenario.
 
     Args:
-        text: TOML.
-        source: its file, for messages.
+        text: The TOML document.
+        source: The file name, for error messages.
 
     Raises:
-        ScenarioInvalid: it says where and why.
+        ScenarioInvalid: The scenario is invalid.
     """
     if len(text.encode()) > FILE_BYTES_MAX:
         raise ScenarioInvalid(f"{source} is larger than {FILE_BYTES_MAX} bytes")
     try:
         scenario = msgspec.convert(tomllib.loads(text), Scenario)
     except tomllib.TOMLDecodeError as error:
-        raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="see the built-in ones: skerry chaos ls") from None
+        raise ScenarioInvalid(f"{source} is not TOML: {error}", hint="for examples, see skerry chaos ls") from None
     except msgspec.ValidationError as error:
         raise ScenarioInvalid(
             f"{source}: {error}",
@@ -183,14 +180,14 @@ def _check_expect(expect: Expect, source: str) -> None:
         for name in names:
             if name not in known:
                 raise ScenarioInvalid(
-                    f"{source}: expect.{kind} knows no {name!r}", hint=f"it knows: {', '.join(known)}"
+                    f"{source}: expect.{kind} has no option {name!r}", hint=f"valid options: {', '.join(known)}"
                 )
     for name, limit in expect.eventually.items():
         seconds(limit, f"{source}: expect.eventually.{name}")
 
 
 def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
-    """All faults with their ends, in order of their start; raises ScenarioInvalid."""
+    """Return all faults with their end times, sorted by start. Raise ScenarioInvalid if the schedule is invalid."""
     duration = seconds(scenario.duration, f"{source}: duration")
     starts: dict[str, tuple[float, Step]] = {}
     ends: dict[str, float] = {}
@@ -198,9 +195,9 @@ def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
         where = f"{source}: at[{number - 1}]"
         at = seconds(step.t, f"{where}.t")
         if at > duration:
-            raise ScenarioInvalid(f"{where}: t = {step.t} lies after the scenario's end ({scenario.duration})")
+            raise ScenarioInvalid(f"{where}: t = {step.t} is after the end of the scenario ({scenario.duration})")
         if (step.fault is None) == (step.heal is None):
-            raise ScenarioInvalid(f"{where}: give either fault or heal")
+            raise ScenarioInvalid(f"{where}: set either fault or heal")
         if step.fault is not None:
             id = step.id or f"f{number}"
             if id in starts:
@@ -219,7 +216,7 @@ def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
     for id, (start, _) in starts.items():
         if id not in ends:
             raise ScenarioInvalid(
-                f"{source}: fault {id!r} never ends", hint='give it for = "5s", or a later heal with its id'
+                f"{source}: fault {id!r} never ends", hint='set for = "5s", or add a later heal step with its id'
             )
         if not start < ends[id] <= duration:
             raise ScenarioInvalid(f"{source}: fault {id!r} must end after it starts and before the scenario ends")
@@ -248,7 +245,7 @@ def _check_fault(step: Step, where: str) -> None:
         if name in needed and not value:
             raise ScenarioInvalid(f"{where}: fault {step.fault} needs {shown}")
         if name not in allowed and value:
-            raise ScenarioInvalid(f"{where}: fault {step.fault} has no {shown}")
+            raise ScenarioInvalid(f"{where}: fault {step.fault} does not take {shown}")
     if step.fault == "partition" and len(step.groups) < 2:
         raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
     for name, value in (("latency", step.latency), ("jitter", step.jitter)):

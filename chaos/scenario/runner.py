@@ -1,8 +1,7 @@
-"""Running a scenario: the order of a run, and its verdict.
+"""Run a scenario and decide its verdict.
 
-Owns: the order (steady, load, faults on their leases, heal, settle, judge) and that it always heals,
-whatever happens.  Must not know: what kind of cluster it is (`chaos.scenario.backend`), or how faults,
-load and checkers work.
+A run waits for a healthy cluster, applies the load and the faults, heals, waits for recovery and checks the trace.
+Faults are always healed, even if the run fails or is cancelled.
 """
 
 from __future__ import annotations
@@ -37,14 +36,16 @@ CLEANUP_TIMEOUT_S = 30.0
 
 Say = Callable[[str], None]
 Condition = Callable[[str], Awaitable[bool]]
-"""Asks one replica whether an `eventually` expectation holds."""
+"""Queries one replica to see whether an `eventually` expectation holds."""
 
 
 class RunResult(Struct, frozen=True):
-    """What `skerry chaos run` answers (DESIGN.md §13).
+    """The result of `skerry chaos run`.
 
-    `verdict`: pass, fail, or unknown (no steady state, or evidence lost).  `reasons` say why it is
-    not a pass.  `sometimes` tells which situations were reached.
+    Attributes:
+        verdict: "pass", "fail" or "unknown" (the cluster was never healthy, or evidence is missing).
+        reasons: Why the verdict is not "pass".
+        sometimes: Which coverage points were reached.
     """
 
     scenario: str
@@ -57,22 +58,22 @@ class RunResult(Struct, frozen=True):
 
 
 def silent(_: str) -> None:
-    """Say nothing."""
+    """Discard a line of progress output."""
 
 
 class Run:
-    """One run.
+    """One execution of a scenario.
 
     Args:
-        scenario: checked.
-        backend: the cluster, running.
-        id: names the run in its trace.
-        dice: of every choice.
-        say: told about progress, a line at a time.
+        scenario: A validated scenario.
+        backend: The running cluster.
+        id: Identifies the run in the trace.
+        rng: Source of all random choices.
+        say: Called with each line of progress output.
 
     Attributes:
-        failures: what was seen not to hold.
-        unknowns: what could not be found out.
+        failures: Expectations that did not hold.
+        unknowns: Reasons why the run is inconclusive.
     """
 
     def __init__(self, scenario: Scenario, backend: Backend, id: str, dice: Random, say: Say = silent) -> None:
@@ -88,12 +89,12 @@ class Run:
         self.unknowns: list[str] = []
 
     async def carry_out(self) -> None:
-        """Everything but the judgement."""
+        """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
         status = await until(self._view.steady, STEADY_TIMEOUT_S)
         if status is None:
             self.unknowns.append(
                 f"the cluster was not healthy within {STEADY_TIMEOUT_S:g} s before the first fault; "
-                "if a run left it broken, `skerry chaos heal` ends that"
+                "if an earlier run left faults behind, run `skerry chaos heal`"
             )
             return
         await until(self._large_enough, REGISTERED_S)
@@ -214,17 +215,17 @@ class Run:
 
 
 def _too_small(wanted: ClusterShape, roles: Roles) -> str | None:
-    """Why the scenario makes no sense on this cluster; None if it does."""
+    """Return a message if the cluster is too small for the scenario, otherwise None."""
     if len(roles.replicas) >= wanted.replicas and len(roles.agents) >= wanted.agents:
         return None
     return (
-        f"it needs {wanted.replicas} replicas and {wanted.agents} agents ([cluster] of the scenario), "
-        f"and this cluster has {len(roles.replicas)} and {len(roles.agents)}"
+        f"the scenario needs {wanted.replicas} replicas and {wanted.agents} agents (see its [cluster] table), "
+        f"but this cluster has {len(roles.replicas)} and {len(roles.agents)}"
     )
 
 
 def judge(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
-    """The verdict over a run that was carried out; `where` its trace is kept."""
+    """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
     numbers = metrics(trace, run.id)
     reached = sometimes(trace, run.id)

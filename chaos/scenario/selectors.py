@@ -1,12 +1,12 @@
-"""Role selectors: names for nodes that are known only when a fault fires.
+"""Node selectors, such as ``leader`` or ``agent:*``, which are resolved when a fault is injected.
 
-Owns: their grammar and meaning.  Must not know: how roles are found out.
+A selector is one or more of these parts, joined by ``+``:
 
-A selector is one or more parts joined by ``+``: ``leader``, ``follower`` (one, chosen by the
-seed), ``followers``, ``replicas``, ``minority`` (the leader and followers, fewer than half),
-``majority`` (all replicas that `minority` leaves), ``rest`` (replicas that no other selector of
-the same fault names), ``replica:n1``, ``agent:a1``, ``agent:2`` (the second), ``agent:*``, and
-a number of further followers: ``leader+1``.
+- ``leader``, ``followers``, ``replicas``, or ``follower`` (one, chosen by the seed)
+- ``minority`` (the largest minority that includes the leader) or ``majority`` (the other replicas)
+- ``rest`` (the replicas that no other selector of the fault matches)
+- ``replica:n1``, ``agent:a1``, ``agent:2`` (the second agent) or ``agent:*``
+- a number of additional followers, as in ``leader+1``
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MORE = re.compile(r"[1-9]")
 
 
 class Roles(Struct, frozen=True):
-    """Who is what, at the moment of firing."""
+    """The cluster's members and leader at the time a fault is injected."""
 
     leader: str | None
     replicas: tuple[str, ...]
@@ -43,35 +43,35 @@ def check_selector(selector: str, where: str) -> None:
         if part in _WORDS or _NAMED.fullmatch(part) or (number and _MORE.fullmatch(part)):
             continue
         raise ScenarioInvalid(
-            f"{where}: {selector!r} selects nothing",
+            f"{where}: {selector!r} is not a valid selector",
             hint=f"use {', '.join(_WORDS)}, replica:ID, agent:ID, agent:*, or leader+1",
         )
 
 
 def check_named(selector: str, roles: Roles) -> None:
-    """Raise SelectorUnresolved if the selector names a node that there is not, whoever holds which role."""
+    """Raise SelectorUnresolved if the selector names a node that does not exist."""
     for part in selector.split("+"):
         if (named := _NAMED.fullmatch(part)) is not None:
             _named(named.group(1), named.group(2), roles)
 
 
 def resolve(selector: str, roles: Roles, dice: Random, *, taken: Sequence[str] = ()) -> tuple[str, ...]:
-    """The nodes a selector means now.
+    """Return the nodes that a selector currently matches.
 
     Args:
-        selector: checked by `check_selector`.
-        roles: of this moment.
-        dice: chooses among equals.
-        taken: nodes that other selectors of the same fault named, for ``rest``.
+        selector: A selector that passed `check_selector`.
+        roles: The current roles.
+        rng: Chooses among equivalent nodes.
+        taken: Nodes matched by the fault's other selectors, which ``rest`` excludes.
 
     Raises:
-        SelectorUnresolved: nobody holds that role now.
+        SelectorUnresolved: No node matches.
     """
     found: list[str] = []
     for part in selector.split("+"):
         found += [node for node in _part(part, roles, dice, found, taken) if node not in found]
     if not found:
-        raise SelectorUnresolved(f"{selector!r} means no node now", hint="has the cluster a leader, and such nodes?")
+        raise SelectorUnresolved(f"{selector!r} matches no node", hint="check the cluster's leader and nodes")
     return tuple(found)
 
 
@@ -79,7 +79,7 @@ def _part(part: str, roles: Roles, dice: Random, found: Sequence[str], taken: Se
     if _MORE.fullmatch(part):
         others = [node for node in roles.followers if node not in found]
         if len(others) < int(part):
-            raise SelectorUnresolved(f"there are no {part} further followers")
+            raise SelectorUnresolved(f"there are fewer than {part} other followers")
         return dice.sample(others, int(part))
     named = _NAMED.fullmatch(part)
     if named is not None:
@@ -110,12 +110,12 @@ def _named(kind: str, name: str, roles: Roles) -> Sequence[str]:
             raise SelectorUnresolved(f"there is no {kind} number {name}")
         return (members[int(name) - 1],)
     if name not in members:
-        raise SelectorUnresolved(f"there is no {kind} {name}", hint=f"there are: {', '.join(members)}")
+        raise SelectorUnresolved(f"there is no {kind} {name}", hint=f"available: {', '.join(members)}")
     return (name,)
 
 
 def resolve_groups(groups: Sequence[str], roles: Roles, dice: Random) -> list[tuple[str, ...]]:
-    """All groups of a partition; ``rest`` is resolved last, and no node is in two groups."""
+    """Resolve the groups of a partition, ``rest`` last. Raise SelectorUnresolved if they overlap."""
     resolved: dict[int, tuple[str, ...]] = {}
     order = sorted(range(len(groups)), key=lambda number: "rest" in groups[number].split("+"))
     for number in order:

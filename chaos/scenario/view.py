@@ -1,7 +1,4 @@
-"""A cluster as its own API shows it to scenarios: roles, health, what waits.
-
-Owns: the questions and how their answers are read.  Must not know: faults, load, verdicts, or what carries a call.
-"""
+"""Query a cluster's API during a scenario for roles, health, convergence and pending allocations."""
 
 from __future__ import annotations
 
@@ -18,13 +15,13 @@ POLL_S = 0.1
 
 
 class View:
-    """Asks any replica that answers."""
+    """Read cluster status from whichever replica responds."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
 
     async def get(self, path: str, *, replica: str | None = None) -> dict[str, Any] | None:
-        """One document from the first replica that gives it; None if none does."""
+        """Return the document from the first replica that serves it, or None."""
         for name in [replica] if replica is not None else self._api.replicas:
             try:
                 answer = await self._api.ask(name, path, timeout_s=ASK_TIMEOUT_S)
@@ -35,7 +32,7 @@ class View:
         return None
 
     async def status(self) -> dict[str, Any] | None:
-        """The status of a replica that sees a healthy cluster; else of any that answers."""
+        """Return the status from a replica that reports the cluster available, or else from any replica."""
         fallback = None
         for replica in self._api.replicas:
             found = await self.get("/v1/status", replica=replica)
@@ -45,19 +42,19 @@ class View:
         return fallback
 
     async def roles(self) -> Roles:
-        """Who leads, and who is there, now."""
+        """Return the current leader, replicas and agents."""
         status = await self.status() or {}
         agents = [node["id"] for node in status.get("nodes", ()) if isinstance(node, dict) and "id" in node]
         leader = status.get("leader") if status.get("available") else None
         return Roles(leader, self._api.replicas, tuple(sorted(agents)))
 
     async def led(self) -> dict[str, Any] | None:
-        """The status, if the cluster is healthy: it has a leader and a majority; else None."""
+        """Return the status if the cluster has a leader and a quorum, otherwise None."""
         status = await self.status()
         return status if status is not None and status.get("available") and status.get("leader") else None
 
     async def steady(self) -> dict[str, Any] | None:
-        """The same if every replica answers, too."""
+        """Return the status if the cluster has a leader and every replica responds, otherwise None."""
         status = await self.led()
         if status is None:
             return None
@@ -111,7 +108,7 @@ def _waits(job: dict[str, Any]) -> bool:
 
 
 async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float) -> Any:
-    """The first truthy answer of `condition`, asked every 100 ms; None when the time is over."""
+    """Poll `condition` every 100 ms. Return its first truthy result, or None on timeout."""
     try:
         async with asyncio.timeout(timeout_s):
             while True:

@@ -1,1 +1,1 @@
-"""The deterministic simulator: the production code in virtual time, under faults that a seed repeats."""
+"""Deterministic simulator: runs production code in virtual time on simulated machines, reproducibly from a seed."""

@@ -1,8 +1,3 @@
-"""Calls to the replicas' APIs from a machine inside the simulation.
-
-Owns: from a call to the network's client and back.  Must not know: what is asked.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -16,12 +11,12 @@ from cluster.network import Client, DialFailed
 
 
 class SimApi:
-    """The APIs of all replicas; satisfies `chaos.scenario.backend.Api`.
+    """HTTP client for the simulated replicas. Implements the scenario runner's `Api` protocol.
 
     Args:
-        client: of the calling process.
-        addresses: replica id → ``host:port``.
-        token: of the API.
+        client: The calling process's network client.
+        addresses: ``host:port`` by replica id.
+        token: The API bearer token.
     """
 
     def __init__(self, client: Client, addresses: Mapping[str, str], token: str) -> None:
@@ -32,7 +27,7 @@ class SimApi:
         self.replicas = tuple(sorted(addresses))
 
     async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
-        """GET, or POST where there is a body."""
+        """Send a GET request, or a POST if there is a body."""
         method = "GET" if body is None else "POST"
         data = None if body is None else msgspec.json.encode(body)
         headers = self._headers if data is None else self._with_body

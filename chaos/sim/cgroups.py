@@ -1,41 +1,49 @@
-"""The cgroup tree of a simulated machine, as a sandboxer's backend.
-
-Owns: groups, their extended attributes, counters.  Must not know: what identities mean, or who decides.
-
-It is the machine's: it outlives every sandboxer, and nothing outlives a boot.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from agents.sandboxer.cgroups.base import Backend, Limits
 
 if TYPE_CHECKING:
     from chaos.sim.kernel import Kernel
-    from chaos.sim.syscalls import Syscalls
 
 HOME: Final = "/sim"
 CPU_SHARE: Final = 10
-"""A workload uses one part in so many of its time."""
+"""A simulated workload uses 1/CPU_SHARE of a CPU."""
+
+
+class Supervisor(Protocol):
+    """The part of a sandboxer's system call layer that the cgroup tree uses."""
+
+    def sync_from_kernel(self) -> None:
+        """Order the kernel's past trace events before the sandboxer's future ones."""
+        ...
+
+    def sync_to_kernel(self) -> None:
+        """Order the sandboxer's past trace events before the kernel's future ones."""
+        ...
+
+    def watch_oom(self, name: str) -> int:
+        """Return a descriptor that becomes readable on an OOM kill, or -1."""
+        ...
 
 
 @dataclass(slots=True)
 class Group:
-    """One directory of the tree."""
+    """One cgroup."""
 
     limits: Limits
     identity: bytes
     made_ns: int
     oom_kills: int = 0
     watchers: list[Callable[[], None]] = field(default_factory=list)
-    """Called when memory runs out."""
+    """Callbacks for OOM kills."""
 
 
 class Groups(Backend):
-    """All groups of one boot; see `Backend` for what each method promises."""
+    """The cgroup tree of one boot. Implements the sandboxer's cgroup backend and survives sandboxer restarts."""
 
     kind = "cgroup-sim"
 
@@ -43,15 +51,15 @@ class Groups(Backend):
         self._kernel = kernel
         self._groups: dict[str, Group] = {}
         self._lease: bytes | None = None
-        self.holder: Syscalls | None = None
-        """The process that supervises by them."""
+        self.holder: Supervisor | None = None
+        """The sandboxer that currently manages these cgroups."""
 
     def group(self, name: str) -> Group | None:
-        """The group of that name."""
+        """Return the cgroup with this name, if any."""
         return self._groups.get(name)
 
     def count_oom(self, name: str) -> None:
-        """The kernel killed somebody in it for memory."""
+        """Record an OOM kill in a cgroup and notify its watchers."""
         group = self._groups.get(name)
         if group is not None:
             group.oom_kills += 1
@@ -59,45 +67,45 @@ class Groups(Backend):
                 watcher()
 
     def prepare(self) -> None:
-        """See `Backend.prepare`."""
+        """Do nothing: the tree needs no setup."""
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """See `Backend.create`."""
+        """Create a cgroup with its limits and identity attribute."""
         if name in self._groups:
             raise FileExistsError(17, "the group exists", name)
         self._groups[name] = Group(limits, identity, self._kernel.timers.now_ns())
 
     def join_fds(self, name: str) -> list[int]:
-        """See `Backend.join_fds`: the spawner reads the group's name from the plan."""
+        """Return no descriptors: the simulated spawner derives the cgroup from the launch plan."""
         return []
 
     def identity(self, name: str) -> bytes | None:
-        """See `Backend.identity`."""
+        """Return the identity attribute of a cgroup."""
         group = self._groups.get(name)
         return None if group is None else group.identity
 
     def write_identity(self, name: str, identity: bytes) -> None:
-        """See `Backend.write_identity`."""
+        """Replace the identity attribute of a cgroup."""
         self._groups[name].identity = identity
 
     def names(self) -> list[str]:
-        """See `Backend.names`."""
+        """Return all cgroup names, sorted."""
         return sorted(self._groups)
 
     def members(self, name: str) -> list[int]:
-        """See `Backend.members`."""
+        """Return the PIDs in a cgroup."""
         if self.holder is not None:
-            self.holder.hear()
+            self.holder.sync_from_kernel()
         return [process.pid for process in self._kernel.members(name)] if name in self._groups else []
 
     def kill(self, name: str) -> None:
-        """See `Backend.kill`."""
+        """Kill every process in a cgroup."""
         if self.holder is not None:
-            self.holder.tell()
+            self.holder.sync_to_kernel()
         self._kernel.kill_group(name)
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `Backend.usage`."""
+        """Return made-up usage: (CPU nanoseconds, memory bytes, process count)."""
         group = self._groups.get(name)
         if group is None:
             return 0, 0, 0
@@ -105,40 +113,40 @@ class Groups(Backend):
         return lived_ns // CPU_SHARE, group.limits.memory_bytes // 2, len(self.members(name))
 
     def oom_kills(self, name: str) -> int:
-        """See `Backend.oom_kills`."""
+        """Return the number of OOM kills in a cgroup."""
         group = self._groups.get(name)
         return 0 if group is None else group.oom_kills
 
     def watch_oom(self, name: str) -> int:
-        """See `Backend.watch_oom`."""
+        """Return a descriptor that becomes readable on an OOM kill, or -1."""
         return -1 if self.holder is None else self.holder.watch_oom(name)
 
     def remove(self, name: str) -> bool:
-        """See `Backend.remove`."""
+        """Remove a cgroup. Return False if it still has processes."""
         if self.members(name):
             return False
         self._groups.pop(name, None)
         return True
 
     def remove_tree(self) -> bool:
-        """See `Backend.remove_tree`."""
+        """Remove the whole tree. Return False if it still has cgroups."""
         if self._groups:
             return False
         self._lease = None
         return True
 
     def path(self, name: str) -> str:
-        """See `Backend.path`."""
+        """Return the path of a cgroup."""
         return f"{HOME}/{name}"
 
     def home(self) -> str:
-        """See `Backend.home`."""
+        """Return the path of the tree's root."""
         return HOME
 
     def keep_lease(self, lease: bytes) -> None:
-        """See `Backend.keep_lease`."""
+        """Store the node's lease on the tree."""
         self._lease = lease
 
     def kept_lease(self) -> bytes | None:
-        """See `Backend.kept_lease`."""
+        """Return the stored lease, if any."""
         return self._lease

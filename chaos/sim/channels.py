@@ -1,9 +1,3 @@
-"""Open WebSockets of the direct transport, and what travels before they are open.
-
-Owns: the words of the direct transport, the channel with its closing handshake.
-Must not know: who dials or listens (`direct`, `direct_server`), what anybody says, links or faults.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -18,11 +12,11 @@ from raft.errors import ProtocolViolation
 
 OPENED: Final = Answer(101)
 HEAD_BYTES: Final = 300
-"""What a request's or an answer's head counts on a throttled line."""
+"""Size charged for request or response headers on a throttled link."""
 
 
 class Asked(Struct, frozen=True):
-    """What a dialer says first: a request, or with `upgrade` a knock.  Header names are in lower case."""
+    """A client's first message: an HTTP request or a WebSocket upgrade. Header names are in lower case."""
 
     method: str
     target: str
@@ -32,19 +26,19 @@ class Asked(Struct, frozen=True):
 
 
 class Begun(Struct, frozen=True):
-    """An answer whose body follows in pieces, up to an empty one."""
+    """The head of a streamed response. Chunks follow, and an empty chunk ends the body."""
 
     media: str
     headers: Mapping[str, str]
 
 
 def lowered(headers: Mapping[str, str]) -> dict[str, str]:
-    """Headers by name in lower case."""
+    """Return the headers with lower-case names."""
     return {name.lower(): value for name, value in headers.items()}
 
 
 class DirectChannel:
-    """One end of an open WebSocket; satisfies `cluster.network.Channel`."""
+    """One end of an open WebSocket. Implements the `Channel` protocol."""
 
     __slots__ = ("_close_s", "_closing", "_end", "_frame_bytes_max")
 
@@ -55,11 +49,11 @@ class DirectChannel:
         self._closing = False
 
     def try_send(self, data: bytes) -> bool:
-        """Never: whoever sends here is bounded like one whose socket is full."""
+        """Return False, so that senders always take the path that applies back-pressure."""
         return False
 
     async def send_bytes(self, data: bytes) -> None:
-        """Send one message; waits while too much is unread.  Raises ChannelClosed."""
+        """Send one message, waiting while too much is unread. Raises ChannelClosed."""
         try:
             if self._end.send(data, len(data)):
                 await self._end.drain()
@@ -67,7 +61,7 @@ class DirectChannel:
             raise ChannelClosed(BROKEN, "ConnectionResetError") from None
 
     async def receive(self) -> bytes:
-        """The next message; raises ChannelClosed or ProtocolViolation."""
+        """Return the next message. Raises ChannelClosed or ProtocolViolation."""
         end = self._end
         while not end.inbox or self._closing:
             if self._closing:
@@ -81,7 +75,7 @@ class DirectChannel:
         return data
 
     async def close(self, reason: str = "") -> None:
-        """Say that this is the end, and wait for the other side's word; whoever receives meanwhile hears of the end."""
+        """Perform the closing handshake. A concurrent `receive` raises ChannelClosed."""
         end = self._end
         if end.closed or self._closing:
             return
@@ -96,19 +90,19 @@ class DirectChannel:
                     else:
                         await end.wait()
         except TimeoutError:
-            pass  # it does not answer
+            pass  # the peer did not respond
         end.close()
 
     def cut(self) -> None:
-        """End now."""
+        """Abort the connection immediately."""
         self._end.abort(lingers=False)
 
     async def hang_up(self) -> None:
-        """End now; nothing is left to be released."""
+        """Abort the connection. There are no resources to wait for."""
         self._end.abort(lingers=False)
 
     def _end_of(self, end: MessageEnd) -> ChannelClosed:
-        """Why there is no more; answers an orderly close."""
+        """Close this end, acknowledging an orderly close, and return the error to raise."""
         if end.error is None and end.close_code is not None:
             code, reason = end.close_code
             end.close((code, ""))

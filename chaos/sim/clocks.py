@@ -1,10 +1,7 @@
-"""The clocks of simulated machines.
+"""Per-machine clocks with offset, drift and steps relative to true (simulation) time.
 
-Owns: how a machine's clocks differ from true time: offsets, rates, steps.
-Must not know: who reads them.
-
-A machine has one oscillator: its rate moves both clocks.  CLOCK_BOOTTIME runs on while the machine is paused, as a
-suspended machine's does.  Arithmetic is in integers, so that every reading repeats.
+A machine has one oscillator, so drift affects both its monotonic and its wall clock. CLOCK_BOOTTIME keeps running while
+the machine is paused. All arithmetic uses integers, so readings are reproducible.
 """
 
 from __future__ import annotations
@@ -16,16 +13,16 @@ if TYPE_CHECKING:
     from chaos.sim.loop import SimLoop
 
 EPOCH_NS: Final = 1_800_000_000_000_000_000
-"""True Unix time at the start of every world (January 2027)."""
+"""Unix time at the start of every simulation (January 2027)."""
 MILLION: Final = 1_000_000
 
 
-def _nothing() -> None:
-    """Nobody minds."""
+def _noop() -> None:
+    """Do nothing."""
 
 
 class TrueClock:
-    """True time; satisfies `cluster.clock.WallClock`."""
+    """The simulation's reference clock, without offset or drift. Implements `WallClock`."""
 
     __slots__ = ("_loop", "ppm")
 
@@ -34,26 +31,26 @@ class TrueClock:
         self.ppm = 0
 
     def now_ns(self) -> int:
-        """Nanoseconds since the world began."""
+        """Return nanoseconds since the simulation started."""
         return self._loop.now
 
     def wall_ns(self) -> int:
-        """Unix time, exactly."""
+        """Return the true Unix time in nanoseconds."""
         return EPOCH_NS + self._loop.now
 
     def true_delay_ns(self, delay_ns: int) -> int:
-        """The same."""
+        """Return the delay unchanged."""
         return delay_ns
 
 
 class SimClock:
-    """One machine's clocks; satisfies `cluster.clock.WallClock`.
+    """One machine's clocks. Implements `WallClock`.
 
     Args:
-        loop: keeps true time.
-        boot_ns: reading of CLOCK_BOOTTIME now.
-        wall_offset_ns: how far wall time is ahead of true time now.
-        rate_ppm: how much faster than true time both run.
+        loop: The source of true time.
+        boot_ns: The current reading of CLOCK_BOOTTIME.
+        wall_offset_ns: How far the wall clock is ahead of true time.
+        rate_ppm: How much faster than true time both clocks run.
     """
 
     __slots__ = ("_anchor_ns", "_loop", "_reading_ns", "_seen_ns", "_wall_shift_ns", "_zero_ns", "on_rate", "ppm")
@@ -67,13 +64,13 @@ class SimClock:
         self._wall_shift_ns = EPOCH_NS + loop.now + wall_offset_ns - boot_ns
         """Wall time minus CLOCK_BOOTTIME."""
         self.ppm = rate_ppm
-        self.on_rate: Callable[[], None] = _nothing
-        """Called with every new rate."""
+        self.on_rate: Callable[[], None] = _noop
+        """Called whenever the rate changes."""
         self._seen_ns, self._reading_ns = loop.now, boot_ns
-        """The last reading and its true moment: a step asks several times at one moment."""
+        """Cache of the last reading, because one step often reads the clock several times."""
 
     def now_ns(self) -> int:
-        """CLOCK_BOOTTIME."""
+        """Return CLOCK_BOOTTIME in nanoseconds."""
         now = self._loop.now
         if now != self._seen_ns:
             elapsed = now - self._anchor_ns
@@ -82,28 +79,28 @@ class SimClock:
         return self._reading_ns
 
     def wall_ns(self) -> int:
-        """CLOCK_REALTIME."""
+        """Return CLOCK_REALTIME in nanoseconds."""
         return self.now_ns() + self._wall_shift_ns
 
     def true_delay_ns(self, delay_ns: int) -> int:
-        """True nanoseconds until `delay_ns` have passed on this clock, rounded up."""
+        """Convert a delay on this clock to true nanoseconds, rounding up."""
         if not self.ppm:
             return delay_ns
         return -(-delay_ns * MILLION // (MILLION + self.ppm))
 
     def set_rate(self, ppm: int) -> None:
-        """Run at another rate from now on; no reading jumps.  Timers of event loops keep their true moment."""
+        """Change the drift rate without a jump. Event loop timers that are already set keep their true deadline."""
         assert ppm > -MILLION, "a clock never runs backwards"
         self._zero_ns, self._anchor_ns = self.now_ns(), self._loop.now
         self.ppm = ppm
         self.on_rate()
 
     def step_wall(self, by_ns: int) -> None:
-        """Let wall time jump."""
+        """Step the wall clock."""
         self._wall_shift_ns += by_ns
 
     def reboot(self) -> None:
-        """CLOCK_BOOTTIME begins at 0; wall time goes on (there is a battery)."""
+        """Reset CLOCK_BOOTTIME to 0. The wall clock is unaffected."""
         now_ns = self.now_ns()
         self._zero_ns, self._anchor_ns = 0, self._loop.now
         self._seen_ns, self._reading_ns = self._loop.now, 0

@@ -1,9 +1,7 @@
-"""A simulated cluster: production replicas and agents on simulated machines.
+"""A simulated cluster of production replicas and agents, with methods to inspect it and inject faults.
 
-Owns: which machines there are, what runs on each, starting it again, and what breaking a machine means.
-Must not know: when anything is broken (`swarm.injector`, `scenarios`), or what must hold.
-
-A process that ends by itself is noted.  Only one whose disk was made to fail may do so.
+A replica that exits on its own is recorded as a failure, unless a disk fault was injected or it was removed from the
+cluster.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from chaos.sim.links import MS, US, Impairment
 from chaos.sim.node import SimNode
 from chaos.sim.processes import Traits, Workload
 from chaos.sim.swarm.configs import DATA, agent_settings, replica_config
-from chaos.sim.swarm.oracle import Key, ReplicaView
 from chaos.sim.swarm.profile import MachineShape, Profile
 from chaos.sim.syscalls import STEPS
 from chaos.sim.world import World
@@ -38,31 +35,31 @@ from scheduler.assembly import Replica
 RESTART_S: Final = 1.0
 SEGMENT_SUFFIX: Final = ".seg"
 ROT_BYTES_MIN: Final = 4_096
-"""A log with fewer bytes in it may have its only frame hit, which would pass for a torn one."""
+"""Smaller logs are not corrupted: damage to their only frame would look like a torn write."""
 
 
 class Ended:
-    """A process that ended by itself."""
+    """A process that exited although no fault explains it."""
 
     def __init__(self, machine: str, error: BaseException | None) -> None:
         self.machine = machine
         self.error = error
 
     def __str__(self) -> str:
-        return f"{self.machine} ended by itself: {', '.join(map(_located, _leaves(self.error))) or 'no error'}"
+        return f"{self.machine} exited unexpectedly: {', '.join(map(_located, _leaves(self.error))) or 'no error'}"
 
 
 class SimCluster:
-    """The machines of one profile.
+    """The machines of one profile and the processes on them.
 
     Args:
-        world: where they stand.
-        profile: what they are like.
-        trace: of the world outside, which workloads write to.
+        world: The simulation to add the machines to.
+        profile: The cluster's size and settings.
+        trace: Receives the events of the external store that workloads write to.
 
     Attributes:
-        ended: processes that ended by themselves for no reason that was given them.
-        removable: replicas that may end because an operator removed them; whoever arrives is one.
+        unexpected_exits: Replicas that exited without an injected cause.
+        removable: Replicas added at run time, which may exit when an operator removes them.
     """
 
     def __init__(self, world: World, profile: Profile, trace: Tracer) -> None:
@@ -76,11 +73,11 @@ class SimCluster:
         self._processes: dict[str, Process] = {}
         self._disk_failed: set[str] = set()
         self._restarts: dict[str, SimHandle] = {}
-        """Of replicas whose disk failed them, by name."""
+        """Scheduled restarts of replicas that exited after a disk fault."""
         self._gone: dict[str, None] = {}
-        """Machines that were switched off for good."""
+        """Machines that were powered off permanently."""
         self._told: dict[str, bool] = {}
-        """Replicas that were told to end: whether they are to be started again after that."""
+        """Replicas that are shutting down gracefully, and whether to restart each one afterwards."""
         self._rates = {shape.name: shape.clock.rate_ppm for shape in (*profile.replicas, *profile.agents)}
         self._dice = world.stream("cluster")
         self.store = EffectStore(trace)
@@ -89,7 +86,7 @@ class SimCluster:
         self.nodes = {shape.name: self._add_node(shape) for shape in profile.agents}
 
     def _add_node(self, shape: MachineShape) -> SimNode:
-        traits = Traits(tells_exits=self._dice.random() < 0.5, oom_groups=self._dice.random() < 0.5)
+        traits = Traits(pidfd_exit_info=self._dice.random() < 0.5, oom_groups=self._dice.random() < 0.5)
         return SimNode(self._add(shape), agent_settings(self.profile, shape.name), self.store, traits=traits)
 
     def _add(self, shape: MachineShape) -> SimHost:
@@ -102,13 +99,13 @@ class SimCluster:
         )
 
     def arrive(self, name: str) -> None:
-        """A new machine, like the first one, starts a replica that joins."""
+        """Add a machine like the first replica's, and start a replica on it that joins the cluster."""
         self.removable.append(name)
         self._add(msgspec.structs.replace(self.profile.replicas[0], name=name))
         self.boot(name)
 
     def depart(self, name: str) -> None:
-        """It is switched off for good."""
+        """Power a machine off permanently."""
         self.power_off(name)
         self._gone[name] = None
 
@@ -117,39 +114,39 @@ class SimCluster:
         for name in (*self.replicas, *self.agents):
             self.boot(name)
 
-    # -- looking in ---------------------------------------------------------------------------
+    # -- inspection -----------------------------------------------------------------------------
 
     def leader(self) -> str | None:
-        """Who leads the highest term among the replicas that run."""
+        """Return the running leader with the highest term, if any."""
         leading = [(one.driver.core.term, name) for name, one in self._running() if one.driver.leader == name]
         return max(leading)[1] if leading else None
 
     def is_contested(self) -> bool:
-        """Whether a replica stands for election in a later term than the one that somebody leads."""
+        """Return whether a candidate is campaigning in a higher term than the current leader's."""
         cores = [one.driver.core for _, one in self._running()]
         led = max([core.term for core in cores if core.role is Role.LEADER], default=None)
         return led is not None and any(core.role is Role.CANDIDATE and core.term > led for core in cores)
 
-    def views(self, names: Iterable[str]) -> list[ReplicaView]:
-        """Those of these replicas that run."""
+    def views(self, names: Iterable[str]) -> list[_View]:
+        """Return views of those named replicas that are running."""
         wanted = set(names)
         return [_View(name, replica) for name, replica in self._running() if name in wanted]
 
-    def processes(self) -> Mapping[str, Mapping[Key, Workload]]:
-        """What runs on each node, by the simulated kernel itself."""
+    def processes(self) -> Mapping[str, Mapping[tuple[str, int], Workload]]:
+        """Return the workloads on each node according to its simulated kernel."""
         return {name: node.workloads() for name, node in self.nodes.items()}
 
     def millicores(self) -> Mapping[str, int]:
-        """What each agent's configuration says that its node has."""
+        """Return each agent's configured CPU capacity."""
         return {name: node.settings.cpu_millicores or 0 for name, node in self.nodes.items()}
 
     def equip(self, name: str, millicores: int) -> None:
-        """Configure a node's next agent for so many processors."""
+        """Set the CPU capacity that the node's agent reports after its next start."""
         node = self.nodes[name]
         node.settings = msgspec.structs.replace(node.settings, cpu_millicores=millicores)
 
     def process(self, name: str) -> Process | None:
-        """A machine's replica or agent, if there ever was one."""
+        """Return the latest replica or agent process of a machine, if any."""
         return self.nodes[name].agent if name in self.nodes else self._processes.get(name)
 
     def wall_ms(self) -> int:
@@ -166,7 +163,7 @@ class SimCluster:
     # -- processes ----------------------------------------------------------------------------
 
     def boot(self, name: str) -> None:
-        """Power on, and start what should run there and does not; who has departed stays off."""
+        """Power a machine on and start its process if it is not running. Retired machines stay off."""
         if name in self._gone:
             return
         if name in self.nodes:
@@ -183,7 +180,7 @@ class SimCluster:
             process.exited.add_done_callback(lambda done: self._exited(name, done))
 
     def crash(self, name: str, process: str = "") -> None:
-        """SIGKILL a machine's replica or agent, or its process of that name; harmless if it does not run."""
+        """SIGKILL a machine's replica or agent, or the named process. Does nothing if it is not running."""
         if name in self.nodes:
             self.nodes[name].crash(process or "agent")
         elif self._alive(name):
@@ -192,11 +189,11 @@ class SimCluster:
             self._stay_down(name)
 
     def tear(self, name: str, step: int) -> None:
-        """Kill a node's sandboxer in the middle of the next such step; harmless if it does not run."""
+        """Kill a node's sandboxer at its next crash point of this index, if it is running."""
         self.nodes[name].crash_sandboxer_at(STEPS[step])
 
     def stop(self, name: str) -> None:
-        """Tell a replica to end; it takes its time."""
+        """Ask a replica to shut down gracefully, without waiting for it."""
         if self._alive(name) and name in self._live:
             self._told.setdefault(name, False)
             self._live[name].stop("told to end")
@@ -204,22 +201,22 @@ class SimCluster:
             self._stay_down(name)
 
     def stop_agent(self, name: str) -> None:
-        """Tell a node's agent to end."""
+        """Ask a node's agent to shut down gracefully."""
         self.nodes[name].stop_agent()
 
     def power_off(self, name: str) -> None:
-        """Crash everything on a machine and lose what was not synced."""
+        """Cut a machine's power, killing its processes and dropping unsynced data."""
         if name in self.nodes:
             self.nodes[name].power_off()
         else:
             self._host(name).power_off()
 
     def pause(self, name: str) -> None:
-        """Let a machine stand still."""
+        """Pause a machine."""
         self._host(name).pause()
 
     def resume(self, name: str) -> None:
-        """Let it go on."""
+        """Resume a paused machine."""
         self._host(name).resume()
 
     def _replica_main(self, name: str) -> Callable[[ProcessHost], Any]:
@@ -232,7 +229,9 @@ class SimCluster:
         return main
 
     def _exited(self, name: str, done: asyncio.Future[Any]) -> None:
-        """It ended.  A service manager starts again what ended by itself; what was killed waits for `boot`."""
+        """Handle a replica's exit. Restart it after a disk fault, as a service manager would. A killed one waits for
+        `boot`.
+        """
         error = done.exception()
         if name in self._told:
             if self._told.pop(name) and self._host(name).powered:
@@ -246,7 +245,7 @@ class SimCluster:
             self._restarts[name] = self.world.loop.call_later(RESTART_S, self._again, name)
 
     def _stay_down(self, name: str) -> None:
-        """It ended by itself and would be started again soon; now somebody else says when."""
+        """Cancel a scheduled restart, so that the replica stays down until `boot`."""
         if (restart := self._restarts.pop(name, None)) is not None:
             restart.cancel()
 
@@ -257,34 +256,34 @@ class SimCluster:
     # -- links --------------------------------------------------------------------------------
 
     def impair(self, name: str, pairs: Sequence[tuple[str, str]], impairment: Impairment) -> None:
-        """Put an impairment on links, under a name."""
+        """Apply a named impairment to links."""
         self.world.network.impair(name, pairs, impairment)
 
     def heal(self, name: str) -> None:
-        """Take it off."""
+        """Remove a named impairment."""
         self.world.network.heal(name)
 
     def reset(self, pairs: Sequence[tuple[str, str]]) -> None:
-        """Break the connections that the first of each pair dialled to the second."""
+        """Reset the connections that the first machine of each pair opened to the second."""
         for source, target in pairs:
             self.world.network.reset(source, target)
 
     # -- disks --------------------------------------------------------------------------------
 
     def wipe(self, name: str) -> None:
-        """Empty a machine's disk; a replica's must be off, a node's agent and sandboxer are killed."""
+        """Erase a machine's disk. A replica must be powered off first. A node's agent and sandboxer are killed."""
         if name in self.nodes:
             self.nodes[name].wipe()
             return
         self._host(name).disks.wipe(DATA)
 
     def rot(self, name: str) -> bool:
-        """Change a synced byte of a machine's log; it must be off.  False if there is too little in it."""
+        """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
         disks = self._host(name).disks
         return DATA in disks.names() and rot_log(disks.handle(DATA), self._dice)
 
     def disk_fault(self, name: str, kind: str, amount: int) -> None:
-        """Put ``slow-disk`` (ms), ``hung-disk``, ``full-disk`` or ``failing-disk`` into force."""
+        """Start a disk fault. `amount` is the extra latency in milliseconds for ``slow-disk``."""
         host = self._host(name)
         match kind:
             case "slow-disk":
@@ -301,7 +300,7 @@ class SimCluster:
                 host.disks.fail(DATA, "write" if self._dice.random() < 0.5 else "sync")
 
     def disk_heal(self, name: str, kind: str) -> None:
-        """End it."""
+        """End a disk fault."""
         host = self._host(name)
         match kind:
             case "slow-disk":
@@ -314,11 +313,11 @@ class SimCluster:
     # -- clocks -------------------------------------------------------------------------------
 
     def step_clock(self, name: str, by_ms: int) -> None:
-        """Let wall time jump."""
+        """Step a machine's wall clock."""
         self._host(name).clock.step_wall(by_ms * MS)
 
     def drift_clock(self, name: str, ppm: int | None) -> None:
-        """Let all clocks of a machine run at another rate; None = its usual one."""
+        """Set a machine's clock drift. None restores its normal rate."""
         self._host(name).clock.set_rate(self._rates[name] if ppm is None else ppm)
 
     def _host(self, name: str) -> SimHost:
@@ -326,7 +325,7 @@ class SimCluster:
 
 
 class _View:
-    """One running replica; satisfies `swarm.oracle.ReplicaView`."""
+    """A read-only view of one running replica, for the fuzzer's oracles."""
 
     def __init__(self, name: str, replica: Replica) -> None:
         self.name = name
@@ -340,14 +339,14 @@ class _View:
 
     @property
     def digest(self) -> str:
-        """Of the state as it is."""
+        """The digest of the replica's current state."""
         return self.state.freeze().digest()
 
 
 def rot_log(disk: ForgettingDisk, dice: Random) -> bool:
-    """Flip a bit of a synced byte in the first quarter of the oldest log segment.
+    """Flip one synced bit in the first quarter of the oldest log segment.
 
-    Far from the last frame: a last frame that is damaged is taken for torn, by rule.
+    This avoids the last frame, because recovery treats a damaged last frame as a torn write.
     """
     for name in disk.stored():
         if not name.endswith(SEGMENT_SUFFIX):
@@ -360,12 +359,12 @@ def rot_log(disk: ForgettingDisk, dice: Random) -> bool:
 
 
 def _of_disk(error: BaseException) -> bool:
-    """Whether a process ended because its disk did."""
+    """Return whether the error was caused by the disk."""
     return all(isinstance(leaf, OSError | StoreError | DiskFull) for leaf in _leaves(error))
 
 
 def _located(error: BaseException) -> str:
-    """An error with the innermost calls that led to it."""
+    """Format an error with its three innermost stack frames."""
     calls = [f"{frame.f_code.co_qualname}:{line}" for frame, line in traceback.walk_tb(error.__traceback__)]
     return f"{type(error).__name__}: {error} (in {' > '.join(calls[-3:])})"
 

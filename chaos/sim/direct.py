@@ -1,10 +1,8 @@
-"""The direct transport: `cluster.network` over message connections, without HTTP.
+"""The direct transport: a fast replacement for aiohttp that passes whole messages and never parses HTTP.
 
-Owns: dialling, calling and listening as one process does it, and failures in the words of `cluster.network`.
-Must not know: what anybody says; links, faults and lives (`net`, `pipes`, `lives`).
-
-What aiohttp would do is done here in kind: a knock is one message there and an answer back, a refused knock is a whole
-answer, a closing side waits for the other's close, a server that ends waits a second for who it serves.
+It implements the cluster's network interface over simulated TCP connections and mimics aiohttp's behaviour. A WebSocket
+upgrade takes one round trip, a close waits for the peer's close, and a stopping server gives its handlers one second to
+finish.
 """
 
 from __future__ import annotations
@@ -16,17 +14,17 @@ from contextlib import asynccontextmanager
 from chaos.sim.channels import HEAD_BYTES, OPENED, Asked, Begun, DirectChannel, lowered
 from chaos.sim.direct_server import DirectListening
 from chaos.sim.messages import MessageEnd, dial
-from chaos.sim.net import Network as Wires
+from chaos.sim.net import Network
 from cluster.errors import PortInUse
 from cluster.network import Answer, Application, DialFailed, DialRefused, ListenLimits, OnKnock
 from cluster.sockets import split_address
 
 
 class DirectClient:
-    """Outgoing connections of one process; satisfies `cluster.network.Client`."""
+    """The outgoing connections of one process. Implements the `Client` protocol."""
 
-    def __init__(self, wires: Wires) -> None:
-        self._wires = wires
+    def __init__(self, network: Network) -> None:
+        self._network = network
 
     async def dial(
         self, address: str, path: str, *, headers: Mapping[str, str], frame_bytes_max: int, close_s: float
@@ -73,12 +71,12 @@ class DirectClient:
             end.close()
 
     async def stream(self, address: str, target: str, *, headers: Mapping[str, str]) -> AsyncIterator[bytes]:
-        """Ask for something whose answer goes on; its pieces as they arrive.  Raises OSError or EOFError."""
+        """Send a GET request and yield the chunks of the streamed response. Raises OSError or EOFError."""
         end = await self._connect(address)
         try:
             end.send(Asked("GET", target, lowered(headers)), HEAD_BYTES)
             if isinstance(await end.receive(), Answer):
-                return  # a refusal
+                return  # an error response
             while piece := await end.receive():
                 yield piece
         finally:
@@ -87,7 +85,7 @@ class DirectClient:
     async def _connect(self, address: str) -> MessageEnd:
         host, port = split_address(address)
         try:
-            return await dial(self._wires, host, port)
+            return await dial(self._network, host, port)
         except TimeoutError:
             raise
         except OSError as error:
@@ -96,15 +94,15 @@ class DirectClient:
 
 
 class DirectNetwork:
-    """The network as one process has it; satisfies `cluster.network.Network`."""
+    """One process's access to the network. Implements the cluster's `Network` protocol."""
 
-    def __init__(self, wires: Wires) -> None:
-        self._wires = wires
+    def __init__(self, network: Network) -> None:
+        self._network = network
 
     @asynccontextmanager
     async def client(self, *, connections_max: int = 0, reuse: bool = True) -> AsyncIterator[DirectClient]:
-        """Outgoing connections."""
-        yield DirectClient(self._wires)
+        """Create a client for outgoing connections."""
+        yield DirectClient(self._network)
 
     async def listen(
         self,
@@ -117,7 +115,7 @@ class DirectNetwork:
     ) -> DirectListening:
         """Serve a port; raises PortInUse."""
         host, port = split_address(address, key)
-        listening = DirectListening(self._wires, host, sockets or {}, api, limits or ListenLimits())
+        listening = DirectListening(self._network, host, sockets or {}, api, limits or ListenLimits())
         try:
             listening.open(port)
         except OSError as error:
@@ -128,7 +126,7 @@ class DirectNetwork:
 
 
 async def _whole(end: MessageEnd) -> Answer:
-    """An answer with all of its body."""
+    """Read a response with its complete body."""
     first: Answer | Begun = await end.receive()
     if isinstance(first, Answer):
         return first
@@ -139,5 +137,5 @@ async def _whole(end: MessageEnd) -> Answer:
 
 
 def _words(error: OSError) -> str:
-    """A short reason, as `cluster.aiohttp_network` gives it."""
+    """Return a short reason, worded as the aiohttp transport words it."""
     return error.strerror.lower() if error.strerror else type(error).__name__

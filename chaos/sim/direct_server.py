@@ -1,9 +1,3 @@
-"""Serving a port over the direct transport.
-
-Owns: taking requests and knocks, and handing them to who answers them.
-Must not know: what the answers mean; links, faults and lives (`net`, `pipes`, `lives`).
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -12,8 +6,7 @@ from typing import Final
 
 from chaos.sim.channels import HEAD_BYTES, OPENED, Asked, Begun, DirectChannel
 from chaos.sim.messages import MessageEnd, listen
-from chaos.sim.net import Listener
-from chaos.sim.net import Network as Wires
+from chaos.sim.net import Listener, Network
 from cluster.network import NORMAL, Answer, Application, ListenLimits, OnKnock
 from cluster.sockets import join_address
 from cluster.stream_requests import WholeRequest
@@ -24,7 +17,7 @@ FAILED: Final = Answer(500)
 
 
 class DirectKnock:
-    """An upgrade request; satisfies `cluster.network.Knock`."""
+    """A WebSocket upgrade request on the direct transport."""
 
     def __init__(self, end: MessageEnd, asked: Asked) -> None:
         self.accepted = False
@@ -33,38 +26,38 @@ class DirectKnock:
 
     @property
     def remote(self) -> str | None:
-        """The dialer's address."""
+        """The client's address."""
         return self._end.remote[0]
 
     def header(self, name: str) -> str:
-        """A header of the request; "" if it is not there."""
+        """Return a request header, or "" if it is missing."""
         return self._asked.headers.get(name.lower(), "")
 
     async def accept(self, *, frame_bytes_max: int, close_s: float) -> DirectChannel:
-        """Open it; raises ConnectionError when the dialer has given up."""
+        """Accept the upgrade. Raises ConnectionError if the client has disconnected."""
         self._end.send(OPENED, HEAD_BYTES)
         self.accepted = True
         return DirectChannel(self._end, frame_bytes_max, close_s)
 
 
 class DirectOutflow:
-    """The body of an answer in pieces; satisfies `cluster.network.Outflow`."""
+    """The body of a streamed response on the direct transport."""
 
     def __init__(self, end: MessageEnd) -> None:
         self._end = end
 
     async def write(self, data: bytes) -> None:
-        """Send a piece; raises ConnectionError."""
+        """Send a chunk. Raises ConnectionError."""
         if data and self._end.send(bytes(data), len(data)):
             await self._end.drain()
 
     async def end(self) -> None:
-        """It is complete; raises ConnectionError."""
+        """Finish the body. Raises ConnectionError."""
         self._end.send(b"", 0)
 
 
 class DirectRequest(WholeRequest):
-    """One request; satisfies `cluster.network.Request`."""
+    """An HTTP request on the direct transport."""
 
     def __init__(self, end: MessageEnd, asked: Asked) -> None:
         super().__init__(asked.method, asked.target, asked.headers, asked.body)
@@ -72,7 +65,7 @@ class DirectRequest(WholeRequest):
         self._end = end
 
     async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> DirectOutflow:
-        """Answer 200, the body follows."""
+        """Start a streamed response with status 200."""
         self._end.send(Begun(media, headers), HEAD_BYTES)
         self.begun = True
         return DirectOutflow(self._end)
@@ -83,18 +76,18 @@ class DirectRequest(WholeRequest):
 
 
 class DirectListening:
-    """A port that is served; satisfies `cluster.network.Listening`."""
+    """A server on the direct transport."""
 
     def __init__(
         self,
-        wires: Wires,
+        network: Network,
         host: str,
         sockets: Mapping[str, OnKnock],
         api: Application | None,
         limits: ListenLimits,
     ) -> None:
         self.address = ""
-        self._wires = wires
+        self._network = network
         self._host = host
         self._sockets = sockets
         self._api = api
@@ -104,11 +97,11 @@ class DirectListening:
 
     def open(self, port: int) -> None:
         """Bind; raises OSError."""
-        self._listener = listen(self._wires, port, self._take)
+        self._listener = listen(self._network, port, self._take)
         self.address = join_address(self._host, self._listener.port)
 
     async def close(self) -> None:
-        """Stop listening, end every connection."""
+        """Stop listening and abort all connections."""
         if self._listener is not None:
             self._listener.close()
         for end in self._serving.values():
@@ -120,7 +113,7 @@ class DirectListening:
             task.cancel()
 
     def _take(self, end: MessageEnd) -> None:
-        """A connection stands."""
+        """Start serving a new connection."""
         if len(self._serving) >= self._limits.connections_max:
             end.abort()
             return
@@ -141,7 +134,7 @@ class DirectListening:
             end.abort()
             return
         except Exception as error:
-            message = f"a handler of {asked.target} failed"
+            message = f"the handler for {asked.target} failed"
             asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
             answer = FAILED
         if answer is None:
@@ -151,7 +144,7 @@ class DirectListening:
             end.close()
 
     async def _knocked(self, end: MessageEnd, asked: Asked) -> Answer | None:
-        """Let who is behind the door answer; None when the channel was opened and has ended."""
+        """Run the WebSocket handler. Return its rejection, or None if it accepted the upgrade and has finished."""
         on_knock = self._sockets.get(asked.target)
         if on_knock is None:
             return NOT_FOUND
@@ -160,7 +153,7 @@ class DirectListening:
         return None if knock.accepted else answer or FAILED
 
     async def _asked(self, end: MessageEnd, asked: Asked) -> Answer | None:
-        """The answer; None when it went out in pieces."""
+        """Run the API handler. Return its response, or None if the response was streamed."""
         if self._api is None:
             return NOT_FOUND
         request = DirectRequest(end, asked)

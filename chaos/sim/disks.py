@@ -1,9 +1,3 @@
-"""The disks of one machine: directories that outlive processes, and what goes wrong with them.
-
-Owns: who has which directory open, and faults of all of them at once.
-Must not know: what the files mean, how long anything takes (`chaos.sim.threads.Storage`).
-"""
-
 from __future__ import annotations
 
 import errno
@@ -16,11 +10,11 @@ from chaos.sim.lives import Life
 
 
 class Disks:
-    """The directories of one machine, by name.
+    """The directories of one machine, by name. They outlive the processes that open them.
 
     Args:
-        stream: gives a directory its own stream of chance.
-        torn: a power loss keeps a random part of unsynced writes instead of none.
+        stream: Returns a separate RNG for each directory.
+        torn: On power loss, keep a random subset of the unsynced writes instead of none.
     """
 
     def __init__(self, stream: Callable[[str], Random], *, torn: bool = False) -> None:
@@ -30,9 +24,9 @@ class Disks:
         self._handles: dict[str, ForgettingDisk] = {}
         self._open: dict[Life, dict[str, ForgettingDisk]] = {}
 
-    def open(self, directory: str, life: Life) -> ForgettingDisk:
-        """A process's handle of a directory, made if it is missing."""
-        mine = self._open.setdefault(life, {})
+    def open(self, directory: str, incarnation: Life) -> ForgettingDisk:
+        """Return a process's handle to a directory, creating the directory if needed."""
+        mine = self._open.setdefault(incarnation, {})
         handle = mine.get(directory)
         if handle is None:
             last = self._handles.get(directory)
@@ -42,22 +36,22 @@ class Disks:
         return handle
 
     def handle(self, directory: str) -> ForgettingDisk:
-        """The newest handle of a directory, for faults and for looking; KeyError if there is no such directory."""
+        """Return the newest handle to a directory, for inspection and fault injection. Raises KeyError."""
         return self._handles[directory]
 
     def names(self) -> list[str]:
         """All directories."""
         return sorted(self._handles)
 
-    def release(self, life: Life) -> None:
-        """The process is dead: its handles are, too, and nothing that is visible is lost."""
-        for handle in self._open.pop(life, {}).values():
+    def release(self, incarnation: Life) -> None:
+        """Invalidate the handles of a dead process. No data is lost."""
+        for handle in self._open.pop(incarnation, {}).values():
             handle.abandon()
 
-    # -- what goes wrong ------------------------------------------------------------------------
+    # -- fault injection ------------------------------------------------------------------------
 
     def lose_power(self) -> None:
-        """What was not synced is gone."""
+        """Drop all unsynced data."""
         self._open.clear()
         for handle in self._handles.values():
             handle.crash()
@@ -74,19 +68,19 @@ class Disks:
         return self._capacity_bytes is not None
 
     def fill(self) -> None:
-        """No file can grow any more (ENOSPC)."""
+        """Fail every write that grows a file with ENOSPC."""
         self._limit(0)
 
     def free(self) -> None:
-        """There is room again."""
+        """Undo `fill`."""
         self._limit(None)
 
     def fail(self, directory: str, operation: Operation, number: int = errno.EIO, *, count: int = 1) -> None:
-        """Let the next operations of a kind fail; see `chaos.disk`."""
+        """Fail the next `count` operations of one kind."""
         self._handles[directory].fail(operation, number, count=count)
 
     def wipe(self, directory: str) -> None:
-        """Everything in a directory is gone, names and bytes; the next process finds it new."""
+        """Delete a directory with all its contents."""
         handle = self._handles.pop(directory, None)
         if handle is not None:
             handle.kill()
@@ -94,7 +88,7 @@ class Disks:
                 mine.pop(directory, None)
 
     def rot(self, directory: str, dice: Random, *, suffix: str = "") -> str:
-        """Flip one bit of a stored byte of a file whose name ends so; returns which, "" if there is nothing."""
+        """Flip one bit in a random file with this suffix. Return the location, or "" if there is no such file."""
         handle = self._handles[directory]
         sizes = {name: handle.size_of(name) for name in handle.stored() if name.endswith(suffix)}
         names = [name for name, size in sizes.items() if size]

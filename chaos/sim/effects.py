@@ -1,10 +1,8 @@
-"""A store outside the cluster that workloads write to, with the fencing token they were given.
+"""A simulated external store that workloads write to, protected by fencing tokens.
 
-Owns: what it refuses, and telling the trace.  Must not know: nodes, leases, or who should be writing.
-
-It does what DESIGN.md §6 asks of whoever is written to: a token lower than one it has seen for the key is refused.
-So a workload that runs on behind a partition or a paused machine has no effect once its replacement had one, and the
-trace says so: an `effect` event for the first write under each token, and for every one that was refused.
+The store rejects a token lower than the highest it has seen for the key. So a stale workload, partitioned or paused,
+has no effect once its replacement has written. An `effect` trace event records the first write under each token and
+every rejected write.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ class Emits(Protocol):
 
 
 def token_of(text: str) -> Token | None:
-    """A fencing token as workloads get it, ``generation:epoch``; None if it is none."""
+    """Parse a ``generation:epoch`` fencing token. Return None if it is malformed."""
     generation, colon, epoch = text.partition(":")
     if not (colon and generation.isdigit() and epoch.isdigit()):
         return None
@@ -32,7 +30,7 @@ def token_of(text: str) -> Token | None:
 
 
 class EffectStore:
-    """One store; keys are allocations.  Counters for *sometimes* assertions."""
+    """The external store, keyed by allocation. Counts accepted and rejected writes."""
 
     def __init__(self, tracer: Emits) -> None:
         self._tracer = tracer
@@ -41,7 +39,7 @@ class EffectStore:
         self.refused = 0
 
     def write(self, key: str, token: str, node: str, pid: int) -> bool:
-        """One write of process `pid` on `node`; whether it has an effect."""
+        """Attempt a write from process `pid` on `node`, and return whether it was accepted."""
         mine = token_of(token)
         seen = self._highest.get(key)
         accepted = mine is not None and (seen is None or mine >= seen)

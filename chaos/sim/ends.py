@@ -1,47 +1,43 @@
-"""What is common to both kinds of ends of connections: dying, being reset, being paused.
-
-Owns: the kernel's half of an end, which outlives its process.
-Must not know: what payload is.
-
-A process that is killed has its connections closed by its machine: what it had written still goes out, then the end of
-the stream; a reset instead if there was something it had not read.  Whatever arrives afterwards is answered with a
-reset.  A machine that lost power says nothing at all until it is up again.
-"""
-
 from __future__ import annotations
 
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
 from chaos.sim.lives import Life
-from chaos.sim.pipes import FIN, OPEN, RESET, Pipe
+from chaos.sim.pipes import FIN, RESET, Pipe
 
 if TYPE_CHECKING:
     from chaos.sim.net import Network
 
 
 class EndBase:
-    """A subclass has `deliver(kind, data)`, `take_reset(error)` and `unread()`."""
+    """The kernel's side of a connection endpoint, which outlives its process.
+
+    When a process is killed, its written data is still delivered, followed by a FIN, or by a reset if it had unread
+    data. Later segments are answered with a reset. A machine without power sends nothing.
+
+    Subclasses implement `deliver`, `on_reset` and `unread`.
+    """
 
     net: Network
-    life: Life
+    incarnation: Life
     host: Any
     context: Context
     out: Pipe
     peer: Any
     gone: bool
-    """No payload is taken or given any more: closed, reset or dead."""
+    """Whether the endpoint is closed, reset or dead, and so no longer sends or receives data."""
     fin_sent: bool
     fin_received: bool
     backlog: list[tuple[int, Any]]
-    """What arrived while the machine was paused."""
+    """Segments that arrived while the machine was paused."""
     local: tuple[str, int]
     remote: tuple[str, int]
 
-    # -- from the pipe ------------------------------------------------------------------------
+    # -- called by the pipe ---------------------------------------------------------------------
 
     def arrive(self, kind: int, data: Any) -> None:
-        """A segment arrived."""
+        """Handle an incoming segment."""
         if self.backlog:
             self.backlog.append((kind, data))
         elif kind == RESET:
@@ -54,8 +50,8 @@ class EndBase:
             self.deliver(kind, data)
 
     def arrive_halted(self, kind: int, data: Any) -> None:
-        """A segment arrived at a machine whose process is dead or paused."""
-        if self.life.dead:
+        """Handle a segment for a dead or paused process."""
+        if self.incarnation.dead:
             self._late(kind)
         else:
             if not self.backlog:
@@ -63,26 +59,26 @@ class EndBase:
             self.backlog.append((kind, data))
 
     def resumed(self) -> None:
-        """The machine goes on: what arrived meanwhile is taken now.  Runs in `context`."""
+        """Process the backlog after a pause. Runs in `context`."""
         backlog, self.backlog = self.backlog, []
         for kind, data in backlog:
             self.arrive(kind, data)
 
     def broken(self, error: OSError) -> None:
-        """What was sent was never acknowledged."""
+        """Fail the connection because retransmission gave up."""
         self._reset(error)
 
-    # -- from the world -----------------------------------------------------------------------
+    # -- called by the simulator ----------------------------------------------------------------
 
     def reset_by_network(self) -> None:
-        """Somebody between the ends breaks the connection."""
+        """Reset the connection, as a middlebox would."""
         self.net.loop.call_soon(
             self._reset, ConnectionResetError(104, "Connection reset by peer"), context=self.context
         )
 
-    def died(self) -> None:
-        """The life ended, the machine goes on."""
-        self.life.graveyard.append(self)
+    def on_process_exit(self) -> None:
+        """Close the connection on behalf of the dead process."""
+        self.incarnation.abandoned.append(self)
         if self.gone or self.fin_sent:
             return
         self.gone = True
@@ -92,20 +88,20 @@ class EndBase:
             self.fin_sent = True
             self.out.send(FIN, None)
 
-    def went_dark(self) -> None:
-        """The machine lost power."""
-        self.life.graveyard.append(self)
+    def on_power_loss(self) -> None:
+        """Go silent because the machine lost power."""
+        self.incarnation.abandoned.append(self)
         self.gone = True
         self.out.silence()
 
-    def answer_reset(self) -> None:
-        """There was nobody any more when the connection stood."""
+    def mark_closed(self) -> None:
+        """Mark the endpoint closed, because its process died during the handshake."""
         self.gone = True
 
-    # -- the inside ---------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _late(self, kind: int) -> None:
-        """Something arrived for an end that is closed or dead."""
+        """Handle a segment for a closed or dead endpoint."""
         if kind == FIN:
             self.fin_received = True
             self._settle()
@@ -119,28 +115,25 @@ class EndBase:
             return
         self.gone = True
         self.out.stop()
-        self.life.sockets.pop(self, None)
-        if not self.life.dead:
-            self.take_reset(error)
+        self.incarnation.sockets.pop(self, None)
+        if not self.incarnation.dead:
+            self.on_reset(error)
 
     def _settle(self) -> None:
-        """Both directions have ended: nothing of the connection is left."""
+        """Release the endpoint once both directions are closed."""
         if self.fin_sent and self.fin_received:
-            self.life.sockets.pop(self, None)
+            self.incarnation.sockets.pop(self, None)
 
-    # -- of the subclass -------------------------------------------------------------------------
+    # -- implemented by subclasses --------------------------------------------------------------
 
     def deliver(self, kind: int, data: Any) -> None:
-        """Take `OPEN`, `DATA` or `FIN`."""
+        """Handle an `OPEN`, `DATA` or `FIN` segment."""
         raise NotImplementedError
 
-    def take_reset(self, error: OSError) -> None:
-        """The connection is broken."""
+    def on_reset(self, error: OSError) -> None:
+        """Handle a connection reset."""
         raise NotImplementedError
 
     def unread(self) -> bool:
-        """Whether something arrived that the process has not read."""
+        """Return whether the process has unread data."""
         raise NotImplementedError
-
-
-__all__ = ["FIN", "OPEN", "RESET", "EndBase"]

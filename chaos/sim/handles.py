@@ -1,10 +1,7 @@
-"""What the loop runs: callbacks that know their life, tasks and futures that hash the same everywhere.
+"""Tasks, futures and callback handles for the simulated event loop.
 
-Owns: the shapes.  Must not know: when they run.
-
-asyncio's own handles would do, but each costs several times as much to make, and a run makes a hundred thousand.
-Tasks and futures hash by a counter, because sets of them are iterated in the order of their hashes, which for
-asyncio's own are addresses in memory.
+Tasks and futures hash by a counter instead of by address, so that sets of them iterate in a reproducible order.
+`SimHandle` replaces asyncio's handles because it is several times cheaper to create.
 """
 
 from __future__ import annotations
@@ -19,25 +16,25 @@ from msgspec import Struct
 from chaos.sim.lives import LIFE, ROOT, Life
 
 BURIALS_MAX: Final = 100
-"""A coroutine that awaits so often in its `finally` blocks is left to the garbage collector."""
+"""A coroutine that awaits this many times in `finally` blocks is left to the garbage collector."""
 
 
 class SimHandle(Struct, eq=False):
-    """One callback that is ready or will be at some moment; does what is used of `asyncio.TimerHandle`."""
+    """A scheduled callback. Implements the parts of `asyncio.TimerHandle` that are used."""
 
     _callback: Any
     _args: Any
     _context: Context
-    life: Life
+    incarnation: Life
     _cancelled: bool = False
 
     def cancel(self) -> None:
-        """Never run it."""
+        """Cancel the callback."""
         self._cancelled = True
         self._callback = self._args = None
 
     def cancelled(self) -> bool:
-        """Whether it will never run."""
+        """Return whether the callback was cancelled."""
         return self._cancelled
 
     def get_context(self) -> Context:
@@ -46,16 +43,16 @@ class SimHandle(Struct, eq=False):
 
     @property
     def task(self) -> SimTask | None:
-        """The task that it runs a step of, if it does."""
+        """The task that this callback advances, if any."""
         owner = getattr(self._callback, "__self__", None)
         return owner if owner.__class__ is SimTask else None
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._callback!r} of {self.life.name}>"
+        return f"<{type(self).__name__} {self._callback!r} of {self.incarnation.name}>"
 
 
 class Numbers:
-    """The counter behind the hashes; every world starts it anew."""
+    """The counter behind deterministic hashes. Each simulation resets it."""
 
     __slots__ = ("next",)
 
@@ -63,7 +60,7 @@ class Numbers:
         self.restart()
 
     def restart(self) -> None:
-        """Begin at 1."""
+        """Reset the counter to 1."""
         self.next = itertools.count(1).__next__
 
 
@@ -71,7 +68,7 @@ NUMBERS: Final = Numbers()
 
 
 class SimFuture(asyncio.Future[Any]):
-    """A future whose hash is its number."""
+    """A future with a deterministic hash."""
 
     __slots__ = ("_number",)
 
@@ -84,26 +81,26 @@ class SimFuture(asyncio.Future[Any]):
 
 
 class SimTask(asyncio.Task[Any]):
-    """A task whose hash is its number, and that knows its life."""
+    """A task with a deterministic hash, tagged with its process incarnation."""
 
-    __slots__ = ("context", "life", "number")
+    __slots__ = ("context", "incarnation", "number")
 
     def __init__(self, coro: Any, *, name: str | None = None, context: Context | None = None, **options: Any) -> None:
         self.number = NUMBERS.next()
         self.context = context = copy_context() if context is None else context
-        self.life: Life = context.get(LIFE, ROOT)
+        self.incarnation: Life = context.get(LIFE, ROOT)
         super().__init__(coro, name=name or f"task-{self.number}", context=context, **options)
 
     def __hash__(self) -> int:
         return self.number
 
     def bury(self) -> None:
-        """End its coroutine without another step of it counting for anything; for the end of a world."""
+        """Close the coroutine and ignore its errors. Used when the simulation shuts down."""
         self._log_destroy_pending = False
         coroutine: Any = self.get_coro()
         for _ in range(BURIALS_MAX):
             try:
                 self.context.run(coroutine.close)
-            except BaseException:  # noqa: S112  a `finally` that awaits, or fails for want of a world
+            except BaseException:  # noqa: S112  a `finally` that awaits, or fails because the simulation has ended
                 continue
             return

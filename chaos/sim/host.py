@@ -1,9 +1,3 @@
-"""Simulated machines and the processes on them.
-
-Owns: spawning, killing, pausing, losing power; what a process gets from its machine (`cluster.host.Host`).
-Must not know: what the processes are.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -29,14 +23,14 @@ if TYPE_CHECKING:
 
 
 class SimHost:
-    """One machine.
+    """One simulated machine, which can spawn, kill and pause processes and lose power.
 
     Args:
-        world: what it is part of.
-        name: by which others find it.
-        clock: its clocks.
-        storage: how long its disk takes.
-        torn: a power loss keeps a random part of unsynced writes instead of none.
+        world: The simulation it belongs to.
+        name: Its host name.
+        clock: Its clocks.
+        storage: Its disk latency model.
+        torn: On power loss, keep a random subset of the unsynced writes instead of none.
     """
 
     def __init__(self, world: World, name: str, *, clock: SimClock, storage: Storage, torn: bool) -> None:
@@ -48,10 +42,10 @@ class SimHost:
         self.paused = False
         self.boots = 1
         self.lives: list[Life] = []
-        """The living ones."""
+        """The running processes."""
         self.listeners: dict[int, Listener] = {}
         self.stalled: list[Any] = []
-        """Ends of connections at which something arrived while the machine was paused, in order."""
+        """Endpoints that received data while the machine was paused, in order of arrival."""
         self.disks = Disks(lambda directory: world.stream(f"disk:{name}:{directory}"), torn=torn)
         self.address = world.network.add_host(self)
         self._port = EPHEMERAL_PORT
@@ -59,100 +53,100 @@ class SimHost:
 
     @property
     def boot_id(self) -> str:
-        """Names the time since the machine was last switched on."""
+        """An identifier of the current boot."""
         return f"{self.name}-boot-{self.boots}"
 
     def spawn(self, name: str, main: Callable[[ProcessHost], Awaitable[Any]]) -> Process:
-        """Start a process; `main` gets the machine as the process sees it."""
+        """Start a process that runs `main` with its view of the machine."""
         assert self.powered, f"{self.name} has no power"
         self._spawned += 1
-        life = Life(f"{self.name}/{name}#{self._spawned}", self, self.clock)
-        life.halted = self.paused
-        self.lives.append(life)
-        return Process(self, life, main)
+        incarnation = Life(f"{self.name}/{name}#{self._spawned}", self, self.clock)
+        incarnation.halted = self.paused
+        self.lives.append(incarnation)
+        return Process(self, incarnation, main)
 
-    def end(self, life: Life) -> None:
-        """A process is no more: its machine closes what it held."""
-        if life.dead:
+    def end(self, incarnation: Life) -> None:
+        """Terminate a process and close its sockets and files."""
+        if incarnation.dead:
             return
-        life.end()
-        self.lives.remove(life)
-        for each in tuple(life.sockets):
-            each.died()
-        self.disks.release(life)
+        incarnation.end()
+        self.lives.remove(incarnation)
+        for each in tuple(incarnation.sockets):
+            each.on_process_exit()
+        self.disks.release(incarnation)
 
     def power_off(self) -> None:
-        """All processes end without a word; what no disk had synced is lost."""
+        """Kill all processes without closing their connections, and drop unsynced data."""
         if not self.powered:
             return
         self.powered = False
         self.resume_quietly()
-        for life in tuple(self.lives):
-            life.end()
-            for each in tuple(life.sockets):
-                each.went_dark()
+        for incarnation in tuple(self.lives):
+            incarnation.end()
+            for each in tuple(incarnation.sockets):
+                each.on_power_loss()
         self.lives.clear()
         self.listeners.clear()
         self.storage.forget()
         self.disks.lose_power()
 
     def power_on(self) -> None:
-        """The machine is up again, with nothing running."""
+        """Power the machine on, without starting any process."""
         if not self.powered:
             self.powered = True
             self.boots += 1
             self.clock.reboot()
 
     def pause(self) -> None:
-        """Nothing on the machine runs; its clocks and its network card do."""
+        """Pause all processes. Clocks keep running and incoming segments are queued."""
         self.paused = True
-        for life in self.lives:
-            life.halted = True
+        for incarnation in self.lives:
+            incarnation.halted = True
 
     def resume(self) -> None:
-        """Go on with what was due, in its order; then with what arrived."""
+        """Run the callbacks that came due during the pause, then deliver the queued segments."""
         if not self.paused:
             return
         self.paused = False
         loop = self.world.loop
-        for life in self.lives:
-            life.halted = False
-            loop.release(life)
+        for incarnation in self.lives:
+            incarnation.halted = False
+            loop.release(incarnation)
         stalled, self.stalled = self.stalled, []
         for end in stalled:
             loop.call_soon(end.resumed, context=end.context)
 
-    def stop(self, life: Life) -> None:
-        """SIGSTOP to one process; the rest of the machine runs.  A pause of the whole machine ends it, too."""
-        life.halted = True
+    def stop(self, incarnation: Life) -> None:
+        """Send SIGSTOP to one process. Resuming the whole machine also continues it."""
+        incarnation.halted = True
 
-    def go_on(self, life: Life) -> None:
-        """SIGCONT."""
-        if life.dead or self.paused or not life.halted:
+    def go_on(self, incarnation: Life) -> None:
+        """Send SIGCONT to one process."""
+        if incarnation.dead or self.paused or not incarnation.halted:
             return
-        life.halted = False
-        self.world.loop.release(life)
-        mine = [end for end in self.stalled if end.life is life]
-        self.stalled = [end for end in self.stalled if end.life is not life]
+        incarnation.halted = False
+        self.world.loop.release(incarnation)
+        mine = [end for end in self.stalled if end.incarnation is incarnation]
+        self.stalled = [end for end in self.stalled if end.incarnation is not incarnation]
         for end in mine:
             self.world.loop.call_soon(end.resumed, context=end.context)
 
     def resume_quietly(self) -> None:
-        """No longer paused, and nothing goes on."""
+        """Clear the paused state without running anything."""
         self.paused = False
         self.stalled.clear()
 
     def vanish(self) -> None:
-        """The world ends."""
-        for life in self.lives:
-            life.end()
+        """Mark all processes dead because the simulation is shutting down."""
+        for incarnation in self.lives:
+            incarnation.end()
 
     def power_off_at(self, directory: str, operations: int) -> None:
         """Lose power in the middle of the n-th operation on a directory from now."""
         self.disks.lose_power_at(directory, operations, self.power_off)
 
     def free_port(self) -> int:
-        """A port that nobody listens on."""
+        """Return an unused ephemeral port."""
         while True:
             self._port = EPHEMERAL_PORT + (self._port - EPHEMERAL_PORT + 1) % 28_000
             if self._port not in self.listeners:
@@ -160,13 +154,13 @@ class SimHost:
 
 
 class ProcessHost:
-    """The machine as one process sees it; satisfies `cluster.host.Host`."""
+    """A process's view of its machine: clock, RNG, network, disks and threads. Implements the `Host` protocol."""
 
-    def __init__(self, host: SimHost, life: Life) -> None:
+    def __init__(self, host: SimHost, incarnation: Life) -> None:
         self.machine = host
-        self.life = life
+        self.incarnation = incarnation
         self.clock: WallClock = host.clock
-        self.dice = SeededDice(f"{host.world.seed}/life/{life.name}")
+        self.dice = SeededDice(f"{host.world.seed}/life/{incarnation.name}")
         self.program = ""
         self.threads = SimThreads(host.storage)
         self.network: Network = (
@@ -174,60 +168,60 @@ class ProcessHost:
         )
 
     def disk(self, directory: str) -> ForgettingDisk:
-        """A directory of files, made if it is missing."""
-        return self.machine.disks.open(directory, self.life)
+        """Open a directory, creating it if needed."""
+        return self.machine.disks.open(directory, self.incarnation)
 
     def tracer(
         self, node: str, directory: str, *, roll_bytes: int, heartbeat_sample: int, meta: dict[str, Any]
     ) -> Tracer:
-        """The trace of a process, in the world's memory, on true time."""
+        """Create a tracer that records in memory, using true time."""
         world = self.machine.world
         incarnation = new_incarnation(self.dice)
         sink = world.recording.sink(node, incarnation, world.clock.wall_ns(), meta)
         tracer = Tracer(node, sink, TrueClock(world.loop), incarnation=incarnation, heartbeat_sample=heartbeat_sample)
-        self.life.trace(tracer)
+        self.incarnation.trace(tracer)
         return tracer
 
     def settle(self) -> None:
-        """The garbage collector is off while a world runs."""
+        """Do nothing: the garbage collector is disabled during a simulation."""
 
 
 class Process:
-    """One run of a program on a machine.
+    """A simulated process: an asyncio task tree on one machine.
 
-    `exited` is done when it has ended: with what `main` returned or raised, or with None after a crash.
+    The `exited` future holds the result or exception of `main`, or None after a crash.
     """
 
-    def __init__(self, host: SimHost, life: Life, main: Callable[[ProcessHost], Awaitable[Any]]) -> None:
+    def __init__(self, host: SimHost, incarnation: Life, main: Callable[[ProcessHost], Awaitable[Any]]) -> None:
         self.host = host
-        self.life = life
+        self.incarnation = incarnation
         self.exited: asyncio.Future[Any] = host.world.loop.create_future()
         self._main = main
         self._context = context = copy_context()
-        context.run(LIFE.set, life)
-        self.machine = ProcessHost(host, life)
-        self.task = host.world.loop.create_task(self._run(), name=life.name, context=context)
+        context.run(LIFE.set, incarnation)
+        self.machine = ProcessHost(host, incarnation)
+        self.task = host.world.loop.create_task(self._run(), name=incarnation.name, context=context)
 
     @property
     def alive(self) -> bool:
-        """Whether it runs."""
-        return not self.life.dead
+        """Whether the process is running."""
+        return not self.incarnation.dead
 
     def crash(self) -> None:
-        """Kill it: nothing of it runs any more, not even a `finally`."""
-        self.host.end(self.life)
+        """Kill the process. None of its code runs again, not even `finally` blocks."""
+        self.host.end(self.incarnation)
         self._leave()
 
     def stop(self) -> None:
-        """SIGSTOP."""
-        self.host.stop(self.life)
+        """Send SIGSTOP."""
+        self.host.stop(self.incarnation)
 
     def go_on(self) -> None:
-        """SIGCONT."""
-        self.host.go_on(self.life)
+        """Send SIGCONT."""
+        self.host.go_on(self.incarnation)
 
     def post(self, callback: Callable[..., object], *args: Any) -> None:
-        """Have the process call something, as a signal would; nothing happens if it is dead."""
+        """Run a callback in the process, like a signal handler. Does nothing if the process is dead."""
         self.host.world.loop.call_soon(callback, *args, context=self._context.copy())
 
     async def _run(self) -> None:
@@ -243,15 +237,15 @@ class Process:
             self._finish(result, None)
 
     def _finish(self, result: Any, error: Exception | None) -> None:
-        """`main` ended; what else the process was doing ends with it."""
-        self.host.end(self.life)
+        """Terminate the process and its remaining tasks after `main` has finished."""
+        self.host.end(self.incarnation)
         if self.exited.done():
             return
         if error is None:
             self.exited.set_result(result)
         else:
             self.exited.set_exception(error)
-            self.exited.exception()  # somebody may ask for it, nobody has to
+            self.exited.exception()  # mark the exception as retrieved
 
     def _leave(self) -> None:
         if not self.exited.done():

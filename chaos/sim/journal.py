@@ -1,12 +1,3 @@
-"""The sandboxer's journal in the simulator: the child that writes it, on the machine's disk.
-
-Owns: what is between `append` and `durable`, and what a dead sandboxer's child still writes.
-Must not know: what the records mean; their form is `agents.sandboxer.journal_file`'s.
-
-As with the real one, the child is a process of its own: what was sent to it before the sandboxer died is written, and
-the next sandboxer waits for that.  When a write fails the child ends, starts are refused, and another is started.
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -24,28 +15,31 @@ from raft.protocols import Disk, File
 
 DIRECTORY: Final = "sandboxer"
 SEND_NS: Final = 40_000
-"""From the sandboxer to its child, and back."""
+"""One-way latency between the sandboxer and its journal writer."""
 
 
 def read_journal(disk: Disk) -> Contents:
-    """See `journal_file.read`."""
+    """Read and parse the journal on a simulated disk."""
     return parse(read_file(disk, protocol.JOURNAL_NAME) or b"")
 
 
 def rewrite_journal(disk: Disk, records: list[Record]) -> None:
-    """See `journal_file.rewrite`."""
+    """Atomically replace the journal on a simulated disk."""
     replace_file(disk, protocol.JOURNAL_NAME, b"".join(line_of(record) for record in records))
 
 
 class Journal:
-    """The sandboxer's end; satisfies `surroundings.Journal`.
+    """The sandboxer's side of the journal.
+
+    As in production, a child process does the writing. It finishes the records it has received even if the sandboxer
+    dies. After a write error it exits and is restarted, and the sandboxer rejects new starts in the meantime.
 
     Args:
-        machine: whose disk it is.
-        context: of the sandboxer's life.
-        durable: told of the last durable sequence.
-        failed: told why nothing can be made durable.
-        recovered: told that it works again.
+        machine: The machine whose disk holds the journal.
+        context: The sandboxer's context.
+        durable: Called with the highest durable sequence number.
+        failed: Called with the reason when writing fails.
+        recovered: Called when writing works again.
     """
 
     pid = 0
@@ -66,30 +60,30 @@ class Journal:
         self._broken = False
         self._child: JournalChild | None = None
         self.process: Process | None = None
-        """The child that writes, or wrote last."""
+        """The current or most recent writer process."""
 
     def append(self, sequence: int, record: Record) -> None:
-        """Have a record made durable."""
+        """Queue a record for writing."""
         item = (sequence, line_of(record))
         self._unacknowledged.append(item)
         if self._child is not None:
             self._child.send(item)
 
     def open(self) -> None:
-        """Start a child, and send it what was not acknowledged."""
+        """Start a writer and resend all unacknowledged records."""
         child = self._child = JournalChild(self)
         self.process = self._machine.spawn("journal", child.main)
         for item in self._unacknowledged:
             child.send(item)
 
     def close(self) -> None:
-        """End the child once everything is written."""
+        """Let the writer exit once it has written everything."""
         if self._child is not None:
             self._child.parent_ended()
             self._child = None
 
     def said(self, child: JournalChild, kind: str, value: Any) -> None:
-        """The child says something; called in its life, heard in ours."""
+        """Deliver a message from the writer to the sandboxer after the IPC latency."""
         loop = self._machine.world.loop
         loop.at(loop.now + SEND_NS, self._hear, child, kind, value, context=self._context)
 
@@ -116,7 +110,7 @@ class Journal:
 
 
 class JournalChild:
-    """One life of the child."""
+    """One incarnation of the journal writer process."""
 
     def __init__(self, parent: Journal) -> None:
         self._parent = parent
@@ -130,7 +124,7 @@ class JournalChild:
         self._done: Any = None
 
     async def main(self, host: ProcessHost) -> None:
-        """Write until the sandboxer is gone."""
+        """Write records until the sandboxer exits."""
         self._host = host
         self._done = host.machine.world.loop.create_future()
         self._worker = host.threads.worker("journal", self._write, _nothing)
@@ -140,12 +134,12 @@ class JournalChild:
         await self._done
 
     def send(self, item: tuple[int, bytes]) -> None:
-        """Take a record from the sandboxer; what was sent arrives, whoever dies meanwhile."""
+        """Queue a record. It is written even if the sandboxer dies."""
         self._queue.append(item)
         self._go_on()
 
     def parent_ended(self) -> None:
-        """The sandboxer is gone: write what came, then end."""
+        """Write the remaining records and exit."""
         self._parent_gone = True
         self._go_on()
 
@@ -159,7 +153,7 @@ class JournalChild:
             self._end()
 
     def _write(self, first: bool) -> None:
-        """One batch, in the child's thread."""
+        """Open the file or write one batch, in the writer's thread."""
         self._busy = False
         try:
             if first:
@@ -198,4 +192,4 @@ class JournalChild:
 
 
 def _nothing() -> None:
-    """The thread's end is of no interest."""
+    """Do nothing."""

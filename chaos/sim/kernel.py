@@ -1,15 +1,14 @@
-"""The kernel of one simulated machine: its processes, from a boot to the end of power.
+"""A simulated Linux kernel for one boot of a node: processes, signals, zombies, PID reuse and cgroups.
 
-Owns: process ids (which come back as soon as they may), start ticks, zombies, who is whose parent, how processes end,
-and what really ran, told to the trace.  Must not know: sandboxers' decisions, journals, the cluster.
+PIDs are reused aggressively, sometimes by unrelated processes, to expose code that trusts a stale PID. As on Linux,
+only the pair (PID, start tick) identifies a process.
 
-Processes of workloads end by themselves, by a signal, by memory running out, with their init, or with their parent
-(`PR_SET_PDEATHSIG`).  A number is free once its process was reaped; sometimes a stranger takes it, as soon as the
-clock tick has changed: (number, start tick) names one process of a boot, on Linux as here.
+The kernel records the ground truth as `run` trace events, which checkers compare with the sandboxer's reports:
 
-The trace hears the truth as `run` events of the machine itself, which a sandboxer's claims can be held against:
-``began`` (the program runs), ``ended`` (its main process did; code, signal, why), ``emptied`` (none of its processes is
-left) and ``harmed`` (somebody signalled a process that is no workload's).
+- ``began``: the program started.
+- ``ended``: its main process exited.
+- ``emptied``: its last process exited.
+- ``harmed``: an unrelated process was signalled.
 """
 
 from __future__ import annotations
@@ -38,16 +37,16 @@ STRANGER_NS: Final = (500 * MS_NS, 10_000 * MS_NS)
 
 
 class Kernel:
-    """One boot of one machine.
+    """The kernel of one machine, from boot to power-off.
 
     Args:
-        node: the machine's name in the trace.
-        boot_id: of this boot.
-        timers: its time.
-        dice: chance.
-        tracer: takes the truth.
-        traits: what it is like.
-        write: an effect of a workload: (key, token, node, pid).
+        node: The machine's name in the trace.
+        boot_id: The identifier of this boot.
+        timers: The machine's clock and timers.
+        rng: The source of randomness.
+        tracer: Records what really ran.
+        traits: The features that this kernel supports.
+        write: Writes to the external store, given (key, token, node, pid).
     """
 
     def __init__(
@@ -73,10 +72,10 @@ class Kernel:
         self._next_pid = PID_FIRST
         self._off = False
 
-    # -- who is there -----------------------------------------------------------------------------
+    # -- process table --------------------------------------------------------------------------
 
     def fork(self, name: str, parent: object | None, **more: Any) -> Process:
-        """A new process."""
+        """Create a process."""
         ticks = self.timers.now_ns() // TICK_NS
         process = Process(self._free_pid(ticks), ticks, name, parent, **more)
         self._processes[process.pid] = process
@@ -84,15 +83,15 @@ class Kernel:
         return process
 
     def fork_ns(self) -> int:
-        """How long forking a workload takes; at times the machine is busy with something else."""
+        """Draw the duration of a fork. It is occasionally long, as on a busy machine."""
         return self.dice.randrange(*(FORK_NS_BUSY if self.dice.randrange(100) < BUSY_PERCENT else FORK_NS))
 
     def find(self, pid: int) -> Process | None:
-        """Who has this number, alive or a zombie."""
+        """Return the live or zombie process with this PID."""
         return self._processes.get(pid)
 
     def stat(self, pid: int) -> ProcessStat | None:
-        """/proc/PID/stat."""
+        """Return the equivalent of /proc/PID/stat."""
         process = self._processes.get(pid)
         if process is None:
             return None
@@ -100,25 +99,25 @@ class Kernel:
         return ProcessStat(pid, process.name, state, 1, pid, process.ticks, status)
 
     def children(self, parent: object) -> list[Process]:
-        """Whose parent this is, zombies too."""
+        """Return the children of `parent`, including zombies."""
         return [process for process in self._processes.values() if process.parent is parent]
 
     def members(self, group: str) -> list[Process]:
-        """Who lives in a group."""
+        """Return the live processes in a cgroup."""
         return [process for process in self._processes.values() if process.group == group and process.alive]
 
     def running(self) -> list[Workload]:
-        """Workloads with a process left."""
+        """Return the workloads that still have a process."""
         found: dict[int, Workload] = {}
         for process in self._processes.values():
             if process.workload is not None and process.workload.left:
                 found[id(process.workload)] = process.workload
         return list(found.values())
 
-    # -- a program's life -------------------------------------------------------------------------
+    # -- process lifecycle ----------------------------------------------------------------------
 
     def execute(self, process: Process, workload: Workload, name: str) -> None:
-        """The program takes over its main process."""
+        """Start a workload's program in `process`, like exec."""
         process.name = name
         process.workload, workload.main = workload, process
         workload.running, workload.left = True, 1
@@ -135,7 +134,7 @@ class Kernel:
             self._effect(process)
 
     def signal(self, process: Process, number: int) -> bool:
-        """Deliver a signal; False when the process was reaped."""
+        """Deliver a signal. Return False if the process was already reaped."""
         if process.reaped:
             return False
         if number and process.alive:
@@ -145,12 +144,12 @@ class Kernel:
         return True
 
     def kill_group(self, group: str) -> None:
-        """SIGKILL everybody in a group."""
+        """SIGKILL every process in a cgroup."""
         for process in self.members(group):
             self.end(process, int(SIGKILL), "kill")
 
     def end(self, process: Process, status: int, why: str) -> None:
-        """A process ends; its namespace with it, if it is that one's init."""
+        """Terminate a process. If it is the init of a PID namespace, kill the rest of the namespace."""
         if not process.alive or self._off:
             return
         process.alive = False
@@ -167,7 +166,7 @@ class Kernel:
             watcher()
 
     def reap(self, process: Process) -> None:
-        """Its number is free."""
+        """Remove a zombie and free its PID."""
         if process.reaped:
             return
         process.reaped = True
@@ -176,7 +175,7 @@ class Kernel:
             self.timers.after(TICK_NS, lambda: self._stranger(process.pid))
 
     def orphan(self, parent: object) -> None:
-        """`parent` ended: its children are init's, which reaps them soon; what was to die with it dies."""
+        """Reparent the children of a dead process to init, and kill those that set `PR_SET_PDEATHSIG`."""
         for process in self.children(parent):
             process.parent = None
             if not process.alive:
@@ -186,17 +185,17 @@ class Kernel:
                 self.end(process, int(SIGKILL), "parent")
 
     def power_off(self) -> None:
-        """Everything ends at once, and nothing is reaped any more."""
+        """Record the end of all workloads and stop the kernel."""
         for workload in self.running():
             if workload.running:
                 self._tell("ended", workload, code=None, signal=None, why="power")
             self._tell("emptied", workload)
         self._off = True
 
-    # -- the inside ---------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _free_pid(self, ticks: int) -> int:
-        """The lowest free number or the next one, as the dice have it; none twice within a tick."""
+        """Pick either the lowest free PID or the next one. A PID is never used twice within a tick."""
         start = PID_FIRST if self.dice.random() < 0.5 else self._next_pid
         for pid in itertools.chain(range(start, PID_MAX), range(PID_FIRST, start)):
             if pid not in self._processes and self._last_tick.get(pid, -1) < ticks:
@@ -243,14 +242,14 @@ class Kernel:
         self.timers.after(workload.program.effect_ns, lambda: self._effect(process))
 
     def _reap_soon(self, process: Process) -> None:
-        """The machine's init reaps: at times before anybody else could look at the zombie."""
+        """Reap an orphan as init would, sometimes before the sandboxer can inspect the zombie."""
         if self.dice.randrange(100) < REAP_AT_ONCE_PERCENT:
             self.reap(process)
             return
         self.timers.after(self.dice.randrange(REAP_NS_MAX), lambda: self.reap(process))
 
     def _stranger(self, pid: int) -> None:
-        """Somebody else gets the number of a workload that is gone."""
+        """Give the PID of a finished workload to an unrelated process."""
         ticks = self.timers.now_ns() // TICK_NS
         if self._off or pid in self._processes or self._last_tick[pid] >= ticks:
             return

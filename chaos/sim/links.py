@@ -1,9 +1,6 @@
-"""What the network does to packets between two hosts, and the faults that change it.
+"""Directed network links and their impairments: cuts, loss, delay and bandwidth limits.
 
-Owns: the impairments in force on each directed link and what they add up to.
-Must not know: connections; pipes are told when their link changed.
-
-A fault is a lease: it is put on under a name and taken off by it, so faults that overlap add up and each ends alone.
+Impairments are added and removed by name, so overlapping faults combine and heal independently.
 """
 
 from __future__ import annotations
@@ -19,10 +16,15 @@ MS: Final = 1_000_000
 
 
 class Impairment(Struct, frozen=True, omit_defaults=True):
-    """What one fault does to one directed link.
+    """The effect of one fault on one directed link.
 
-    `cut`: everything is lost.  `refuse`: whoever dials is refused.  `loss`: share of segments lost.  `delay_ns` and
-    `jitter_ns` are added.  `bytes_per_s`: 0 = unlimited.
+    Attributes:
+        cut: Drop every segment.
+        refuse: Refuse new connections.
+        loss: Fraction of segments to drop.
+        delay_ns: Extra latency.
+        jitter_ns: Maximum extra random latency.
+        bytes_per_s: Bandwidth limit, or 0 for none.
     """
 
     cut: bool = False
@@ -37,18 +39,18 @@ CUT: Final = Impairment(cut=True)
 
 
 class Link:
-    """One direction between two hosts, or what befalls the connections that one of them dials to the other.
+    """The combined impairments of one direction between two hosts, or of the connections that one opens to the other.
 
-    `plain`: neither cut nor throttled, so dice alone decide whether and when a segment arrives.
+    `plain` is true when the link is neither cut nor throttled, which enables the fast path.
     """
 
     __slots__ = (
         "arrived",
         "base_ns",
+        "baseline_loss",
+        "baseline_ns",
+        "baseline_span_ns",
         "bytes_per_s",
-        "calm_base_ns",
-        "calm_loss",
-        "calm_span_ns",
         "cut",
         "free_ns",
         "impairments",
@@ -64,13 +66,13 @@ class Link:
     def __init__(self, source: str, target: str, base_ns: int, span_ns: int, loss: float) -> None:
         self.source = source
         self.target = target
-        self.calm_base_ns = base_ns
-        self.calm_span_ns = span_ns
-        self.calm_loss = loss
+        self.baseline_ns = base_ns
+        self.baseline_span_ns = span_ns
+        self.baseline_loss = loss
         self.arrived = 0
-        """Segments that came through."""
+        """Number of segments delivered."""
         self.free_ns = 0
-        """When the throttled line is free for the next segment."""
+        """When a throttled link can start sending the next segment."""
         self.pipes: dict[Any, None] = {}
         self.impairments: dict[str, Impairment] = {}
         self.cut = self.refuse = False
@@ -78,22 +80,22 @@ class Link:
         self.plain = True
 
     def impair(self, name: str, impairment: Impairment) -> None:
-        """Put a fault on; what is in flight is lost if it cuts."""
+        """Add an impairment. A cut also drops the segments in flight."""
         self.impairments[name] = impairment
         self._changed()
 
     def heal(self, name: str) -> None:
-        """Take a fault off; harmless if it is not on."""
+        """Remove an impairment if it is present."""
         if self.impairments.pop(name, None) is not None:
             self._changed()
 
     def calm(self, base_ns: int, span_ns: int, loss: float) -> None:
-        """What the link is like without faults."""
-        self.calm_base_ns, self.calm_span_ns, self.calm_loss = base_ns, span_ns, loss
+        """Set the latency and loss that the link has without faults."""
+        self.baseline_ns, self.baseline_span_ns, self.baseline_loss = base_ns, span_ns, loss
         self._changed()
 
     def queue_ns(self, now_ns: int, size_bytes: int) -> int:
-        """How long a segment waits for the throttled line, and takes on it."""
+        """Reserve bandwidth for a segment and return its queueing plus transmission time."""
         start_ns = max(now_ns, self.free_ns)
         self.free_ns = start_ns + size_bytes * NS_PER_S // self.bytes_per_s
         return self.free_ns - now_ns
@@ -101,8 +103,8 @@ class Link:
     def _changed(self) -> None:
         was_cut = self.cut
         self.cut = self.refuse = False
-        self.base_ns, self.span_ns, self.bytes_per_s = self.calm_base_ns, self.calm_span_ns, 0
-        arrives = 1.0 - self.calm_loss
+        self.base_ns, self.span_ns, self.bytes_per_s = self.baseline_ns, self.baseline_span_ns, 0
+        arrives = 1.0 - self.baseline_loss
         for each in self.impairments.values():
             self.cut |= each.cut
             self.refuse |= each.refuse

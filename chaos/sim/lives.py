@@ -1,11 +1,7 @@
-"""Who a callback belongs to: one life of one simulated process.
+"""Track which process incarnation each task and callback belongs to, so that crashes and pauses can stop them.
 
-Owns: the context variable that tasks and callbacks inherit, and what dead and paused mean.
-Must not know: the loop, the network, or what the process runs.
-
-A crash marks the life dead.  From then on nothing that carries it runs: no callback, no timer, no `finally`.  What
-could have run is kept in the graveyard, because dropping the last reference of a suspended coroutine would run its
-`finally` after all.
+A crash marks the incarnation dead, and none of its callbacks, timers or `finally` blocks run afterwards. Its pending
+callbacks are kept alive in `abandoned`, because freeing a suspended coroutine would run its `finally` blocks.
 """
 
 from __future__ import annotations
@@ -18,32 +14,32 @@ NS_PER_S: Final = 1_000_000_000
 
 
 class LifeClock(Protocol):
-    """What time is for a life."""
+    """The clock of a process incarnation."""
 
     ppm: int
-    """How much faster than true time it runs, in millionths."""
+    """Drift relative to true time, in parts per million."""
 
     def now_ns(self) -> int:
-        """Nanoseconds on the machine's clock that no step changes."""
+        """Return the machine's monotonic time in nanoseconds."""
         ...
 
     def wall_ns(self) -> int:
-        """Unix time in nanoseconds, as the machine believes it."""
+        """Return the machine's Unix time in nanoseconds."""
         ...
 
     def true_delay_ns(self, delay_ns: int) -> int:
-        """True nanoseconds until `delay_ns` have passed on this clock, rounded up."""
+        """Convert a delay on this clock to true nanoseconds, rounding up."""
         ...
 
 
 class Traces(Protocol):
-    """The part of a tracer that a life turns off."""
+    """A tracer that can be disabled."""
 
     enabled: bool
 
 
 class _RealClock:
-    """The root's clock while no world runs."""
+    """The real clock, used outside a simulation."""
 
     ppm = 0
 
@@ -56,12 +52,12 @@ class _RealClock:
 
 
 class Life:
-    """One run of one process on one machine.
+    """One run of a process, from spawn to exit or crash.
 
-    `halted` is what the loop looks at before every step: the life is dead, or its machine is paused.
+    The loop checks `halted` before every step. It is true while the process is dead or paused.
     """
 
-    __slots__ = ("_tracers", "clock", "dead", "graveyard", "halted", "held", "host", "name", "sockets")
+    __slots__ = ("_tracers", "abandoned", "clock", "dead", "halted", "held", "host", "name", "sockets")
 
     def __init__(self, name: str, host: Any, clock: LifeClock) -> None:
         self.name = name
@@ -69,31 +65,31 @@ class Life:
         self.clock = clock
         self.dead = False
         self.halted = False
-        self.graveyard: list[Any] = []
+        self.abandoned: list[Any] = []
         self.held: list[Any] = []
-        """What was due while the machine was paused, in order."""
+        """Callbacks that came due while the process was paused, in order."""
         self.sockets: dict[Any, None] = {}
-        """Its ends of connections and its listeners, which the machine closes when the life ends."""
+        """Open endpoints and listeners, which the machine closes when the process exits."""
         self._tracers: list[Traces] = []
 
     def trace(self, tracer: Traces) -> None:
-        """Have a tracer say nothing once this life has ended, not even in the step that ends it."""
+        """Register a tracer to be disabled the moment this process dies."""
         tracer.enabled = tracer.enabled and not self.dead
         self._tracers.append(tracer)
 
     def end(self) -> None:
-        """It is dead: nothing that carries it runs or is told any more."""
+        """Mark the process dead and disable its tracers."""
         self.dead = self.halted = True
-        self.graveyard.extend(self.held)
+        self.abandoned.extend(self.held)
         self.held.clear()
         for tracer in self._tracers:
             tracer.enabled = False
 
     def __repr__(self) -> str:
-        return f"<life {self.name}{' dead' if self.dead else ''}>"
+        return f"<incarnation {self.name}{' dead' if self.dead else ''}>"
 
 
 ROOT: Final = Life("world", None, _RealClock())
-"""The harness: never paused, never dead, on true time."""
+"""The test harness, which uses true time and is never paused or killed."""
 
 LIFE: Final[ContextVar[Life]] = ContextVar("skerry_life", default=ROOT)

@@ -1,10 +1,7 @@
-"""The socket between an agent and its sandboxer, on one simulated machine.
+"""The simulated Unix socket between an agent and its sandboxer.
 
-Owns: a connection's two directions, its latency, and that it breaks when either process dies.
-Must not know: what is said.
-
-What is sent arrives in order, also behind a pause of the machine.  When one side's process dies, what it had sent
-still arrives, then the end of the connection; when the power goes, nothing does.
+Messages arrive in order, even across a pause. If a process dies, its peer receives the remaining messages and then EOF.
+After a power loss nothing arrives.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ Json = dict[str, Any]
 
 
 class Direction:
-    """One way.  `deliver` is called in the receiver's life with each message, then once with None."""
+    """One direction of the socket. `deliver` runs in the receiver with each message, and with None at EOF."""
 
     __slots__ = ("_context", "_dice", "_last_ns", "_loop", "_sent", "deliver")
 
@@ -37,7 +34,7 @@ class Direction:
         self.deliver: Callable[[Json | None], None] | None = None
 
     def send(self, message: Json | None) -> None:
-        """Queue a message; None = the end."""
+        """Queue a message, or None for EOF."""
         self._sent.append(message)
         self._last_ns = max(self._last_ns, self._loop.now + self._dice.randrange(*LATENCY_NS))
         self._loop.at(self._last_ns, self._arrive, context=self._context)
@@ -49,46 +46,46 @@ class Direction:
 
 
 class End:
-    """One process's end; tells the other side when its process dies (an entry of `Life.sockets`)."""
+    """One process's end of the socket. Sends EOF when the process dies."""
 
-    def __init__(self, life: Life, out: Direction) -> None:
-        self._life = life
+    def __init__(self, incarnation: Life, out: Direction) -> None:
+        self._incarnation = incarnation
         self._out = out
         self.closed = False
-        life.sockets[self] = None
+        incarnation.sockets[self] = None
 
     def send(self, message: Json) -> None:
-        """Send, unless it is closed."""
+        """Send a message unless the socket is closed."""
         if not self.closed:
             self._out.send(message)
 
     def close(self) -> None:
-        """End in order."""
+        """Close the socket and send EOF."""
         if not self.closed:
             self.closed = True
-            self._life.sockets.pop(self, None)
+            self._incarnation.sockets.pop(self, None)
             self._out.send(None)
 
-    def died(self) -> None:
-        """The life ended, the machine goes on."""
+    def on_process_exit(self) -> None:
+        """Send EOF on behalf of the dead process."""
         if not self.closed:
             self.closed = True
             self._out.send(None)
 
-    def went_dark(self) -> None:
-        """The machine lost power."""
+    def on_power_loss(self) -> None:
+        """Close without sending EOF."""
         self.closed = True
 
 
 class AgentEnd:
-    """The agent's end; satisfies `agents.sandbox_channel.Channel`."""
+    """The agent's end of the socket, with the channel interface that the sandbox client expects."""
 
     def __init__(self, end: End, incoming: Direction) -> None:
         self._end = end
         self._incoming = incoming
 
     def open(self, take: Callable[[Json], None], ended: Callable[[str], None]) -> None:
-        """See `Channel.open`."""
+        """Register the callbacks for incoming messages and for EOF."""
 
         def deliver(message: Json | None) -> None:
             if self._end.closed:
@@ -102,16 +99,16 @@ class AgentEnd:
         self._incoming.deliver = deliver
 
     def send(self, message: Json) -> None:
-        """See `Channel.send`."""
+        """Send a message to the sandboxer."""
         self._end.send(message)
 
     def close(self) -> None:
-        """See `Channel.close`."""
+        """Close the socket."""
         self._end.close()
 
 
 def connect(loop: SimLoop, dice: Random, *, agent: Context, sandboxer: Context) -> tuple[AgentEnd, End, Direction]:
-    """A connection; returns the agent's end, the sandboxer's, and what the sandboxer is to receive from."""
+    """Create a connection. Return the agent's end, the sandboxer's end and the sandboxer's incoming direction."""
     to_sandboxer, to_agent = Direction(loop, dice, sandboxer), Direction(loop, dice, agent)
     mine = End(agent[LIFE], to_sandboxer)
     theirs = End(sandboxer[LIFE], to_agent)

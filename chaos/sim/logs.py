@@ -1,8 +1,4 @@
-"""What simulated processes say to people, kept instead of printed.
-
-Owns: structlog's configuration while a world runs, and putting it back; errors that libraries log.
-Must not know: what is said.
-"""
+"""Capture or silence the log output of simulated processes."""
 
 from __future__ import annotations
 
@@ -17,11 +13,11 @@ from chaos.sim.lives import LIFE
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 SILENT: Final = "silent"
 Line = tuple[int, str, str, dict[str, Any]]
-"""(true nanoseconds, life, level, event with its fields)."""
+"""(true time in nanoseconds, incarnation name, level, event fields)."""
 
 
 class _Errors(logging.Handler):
-    """What libraries log as an error is a failure like any other that nobody caught."""
+    """Report errors logged by libraries as uncaught exceptions."""
 
     def __init__(self, fail: Callable[[dict[str, Any]], None]) -> None:
         super().__init__(logging.ERROR)
@@ -33,7 +29,7 @@ class _Errors(logging.Handler):
 
 
 class Logs:
-    """Keeps what is said at `level` and above; with ``silent``, saying something costs next to nothing."""
+    """Capture log lines at `level` and above. The ``silent`` level makes logging almost free."""
 
     def __init__(self, level: str, now_ns: Callable[[], int], fail: Callable[[dict[str, Any]], None]) -> None:
         self.lines: list[Line] = []
@@ -43,7 +39,7 @@ class Logs:
         self._before: dict[str, Any] | None = None
 
     def apply(self) -> None:
-        """From now on."""
+        """Start capturing."""
         logging.root.addHandler(self._errors)
         self._before = structlog.get_config() if structlog.is_configured() else None
         structlog.configure(
@@ -55,7 +51,7 @@ class Logs:
         )
 
     def undo(self) -> None:
-        """As it was before."""
+        """Restore the previous logging configuration."""
         logging.root.removeHandler(self._errors)
         if self._before is None:
             structlog.reset_defaults()
@@ -63,15 +59,15 @@ class Logs:
             structlog.configure(**self._before)
 
     def text(self) -> str:
-        """All lines, for people."""
+        """Return the captured lines as text."""
         return "\n".join(
-            f"{now_ns / 1e9:12.6f} {life:<20} {level:<8} {' '.join(f'{key}={value}' for key, value in event.items())}"
-            for now_ns, life, level, event in self.lines
+            f"{now_ns / 1e9:12.6f} {name:<20} {level:<8} {' '.join(f'{key}={value}' for key, value in event.items())}"
+            for now_ns, name, level, event in self.lines
         )
 
     def _keep(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
-        """structlog's last processor."""
-        life = LIFE.get()
-        if not life.dead and self._level != SILENT:
-            self.lines.append((self._now_ns(), life.name, method, dict(event)))
+        """Store an event and drop it. This is the only structlog processor."""
+        incarnation = LIFE.get()
+        if not incarnation.dead and self._level != SILENT:
+            self.lines.append((self._now_ns(), incarnation.name, method, dict(event)))
         raise structlog.DropEvent

@@ -1,10 +1,10 @@
-"""An asyncio event loop in virtual time, whose order of steps a seed decides.
+"""A deterministic asyncio event loop that runs in virtual time.
 
-Owns: time, the ready queue, timers, and keeping dead and paused lives from running.
-Must not know: what a host, a connection or a disk is.
+Time is an integer number of nanoseconds. When no callback is ready, it jumps to the next timer. If there is no timer
+either, the loop raises `Deadlock` with a list of the blocked tasks.
 
-Time is an integer of nanoseconds; it passes only when nothing is ready, straight to the next timer.  A loop that has
-neither stops with a report of who waits for what (`chaos.sim.report`).
+A policy chooses among ready callbacks: `fifo` (asyncio's order), `random` or `pct`. Only tasks are reordered, because
+asyncio guarantees that plain callbacks run in `call_soon` order.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from chaos.sim.ready import Policy, chooser
 from chaos.sim.report import Deadlock, Livelock, waiting_tasks
 
 LIVELOCK_STEPS: Final = 1_000_000
-"""So many steps without time passing are a livelock."""
+"""This many steps without time advancing count as a livelock."""
 _OWNERS: Final = ("handle", "task", "future")
 COMPACT_AT: Final = 64
-"""Cancelled timers are dropped from the heap when it has so many more than twice what was left the last time."""
+"""Cancelled timers are purged when the heap exceeds twice its size after the last purge by this many entries."""
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The loop of one world.
+    """The event loop of one simulation. It skips the callbacks of dead processes and defers those of paused ones.
 
     Args:
-        policy: the order of what is ready.
-        dice: for `policy`.
+        policy: How to order ready callbacks.
+        rng: The source of randomness for `policy`.
     """
 
     __slots__ = ("_push", "_sequence", "_stopping", "_timers", "_timers_max", "now")  # read in every step
@@ -49,29 +49,29 @@ class SimLoop(asyncio.BaseEventLoop):
     def __init__(self, policy: Policy = "fifo", dice: Random | None = None) -> None:
         super().__init__()
         self.now = 0
-        """True time in nanoseconds since the world began."""
+        """True time in nanoseconds since the simulation started."""
         self.steps = 0
         """Callbacks run so far."""
         self.failures: list[tuple[int, str, str, BaseException | None]] = []
-        """What no code caught: (time, life, message, exception)."""
+        """Uncaught exceptions, as (time, incarnation name, message, exception)."""
         self.thread_delay: Callable[[], int] | None = None
-        """While a simulated thread works: when the loop hears of what it hands over."""
+        """Set while a simulated thread runs. Returns the time at which its callbacks reach the loop."""
         self.network: Any = None
         self._ready: deque[SimHandle] = deque()
         self._push = self._ready.append
-        self._choose = chooser(policy, dice or Random(0))  # noqa: S311  repeatable on purpose
+        self._choose = chooser(policy, dice or Random(0))  # noqa: S311  deterministic on purpose
         self._timers: list[tuple[int, int, SimHandle]] = []
         self._timers_max = COMPACT_AT
         self._sequence = itertools.count().__next__
         self._clock_resolution = 1e-9
         self.buried = False
-        self.get_debug = (0).__bool__  # type: ignore[method-assign]  # every future asks; this one answers in C
-        self.create_future = partial(SimFuture, loop=self)  # type: ignore[method-assign]  # their hashes repeat
+        self.get_debug = (0).__bool__  # type: ignore[method-assign]  # a C builtin, for speed
+        self.create_future = partial(SimFuture, loop=self)  # type: ignore[method-assign]  # deterministic hashes
 
     # -- asyncio's interface ----------------------------------------------------------------
 
     def time(self) -> float:
-        """Seconds on the clock of the life that asks."""
+        """Return the calling process's monotonic time in seconds."""
         return LIFE.get().clock.now_ns() / 1e9
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> SimHandle:  # type: ignore[override]
@@ -85,7 +85,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
-        """The same; from a simulated thread it takes its time."""
+        """Like `call_soon`, but add wake-up latency when called from a simulated thread."""
         if self.thread_delay is None:
             return self.call_soon(callback, *args, context=context)
         return self.at(self.thread_delay(), callback, *args, context=context)
@@ -93,42 +93,42 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
-        """Run `callback` when `delay` seconds have passed on the clock of its life."""
+        """Run `callback` after `delay` seconds on its process's clock."""
         if context is None:
             context = copy_context()
-        life = context.get(LIFE, ROOT)
+        incarnation = context.get(LIFE, ROOT)
         delay_ns = ceil(delay * 1e9)
-        if life.clock.ppm:
-            delay_ns = life.clock.true_delay_ns(delay_ns)
-        return self._set_timer(self.now + delay_ns, callback, args, context, life)
+        if incarnation.clock.ppm:
+            delay_ns = incarnation.clock.true_delay_ns(delay_ns)
+        return self._set_timer(self.now + delay_ns, callback, args, context, incarnation)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
-        """Run `callback` not before `time()` is `when` for its life."""
+        """Run `callback` once its process's clock reaches `when`."""
         if context is None:
             context = copy_context()
-        life = context.get(LIFE, ROOT)
+        incarnation = context.get(LIFE, ROOT)
         when_ns = ceil(when * 1e9)
         while when_ns / 1e9 < when:
-            when_ns += 1  # who compares `time()` with `when` then must not find it too early, or it never ends
-        delay_ns = life.clock.true_delay_ns(when_ns - life.clock.now_ns())
-        return self._set_timer(self.now + delay_ns, callback, args, context, life)
+            when_ns += 1  # round up, or a caller that waits for `time() >= when` would spin forever
+        delay_ns = incarnation.clock.true_delay_ns(when_ns - incarnation.clock.now_ns())
+        return self._set_timer(self.now + delay_ns, callback, args, context, incarnation)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Keep what nobody caught, with the life that it happened in."""
+        """Record an uncaught exception and the process it occurred in."""
         if self.buried:
             return
-        owners = [getattr(context.get(name), "life", None) for name in _OWNERS]
-        life = next(filter(None, owners), LIFE.get())
-        self.failures.append((self.now, life.name, str(context.get("message")), context.get("exception")))
+        owners = [getattr(context.get(name), "incarnation", None) for name in _OWNERS]
+        incarnation = next(filter(None, owners), LIFE.get())
+        self.failures.append((self.now, incarnation.name, str(context.get("message")), context.get("exception")))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """A task with a hash that repeats."""
+        """Create a task with a deterministic hash."""
         return SimTask(coro, loop=self, **options)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Run `func` in a later step: there are no threads here."""
+        """Run `func` in a later step of the loop instead of in a thread."""
         waiter = self.create_future()
 
         def work() -> None:
@@ -145,26 +145,26 @@ class SimLoop(asyncio.BaseEventLoop):
         return waiter
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109  asyncio's
-        """There is none."""
+        """Do nothing: there is no executor."""
 
-    # -- true time, for the world's own parts -------------------------------------------------
+    # -- scheduling in true time ----------------------------------------------------------------
 
     def at(
         self, when_ns: int, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> SimHandle:
-        """Run `callback` at a true moment, for the life of `context`."""
+        """Run `callback` at a true time, as the process that `context` belongs to."""
         if context is None:
             context = copy_context()
         return self._set_timer(when_ns, callback, args, context, context.get(LIFE, ROOT))
 
     def at_root(self, when_ns: int, context: Context, callback: Callable[..., object], *args: Any) -> SimHandle:
-        """Run `callback` at a true moment in `context`, even if its life is halted: the world acts, not the life."""
+        """Run `callback` in `context` at a true time, even if that process is dead or paused."""
         timer = SimHandle(callback, args, context, ROOT)
         heapq.heappush(self._timers, (when_ns, self._sequence(), timer))
         return timer
 
     async def sleep_until(self, when_ns: int) -> None:
-        """Return at a true moment."""
+        """Sleep until a true time."""
         if when_ns <= self.now:
             return
         waiter = self.create_future()
@@ -174,16 +174,16 @@ class SimLoop(asyncio.BaseEventLoop):
         finally:
             timer.cancel()
 
-    # -- lives --------------------------------------------------------------------------------
+    # -- process incarnations -------------------------------------------------------------------
 
-    def release(self, life: Life) -> None:
-        """What was due while `life` was paused is ready now, in its order."""
-        held, life.held = life.held, []
+    def release(self, incarnation: Life) -> None:
+        """Queue the callbacks that came due while the process was paused, in their original order."""
+        held, incarnation.held = incarnation.held, []
         for handle in held:
             self._push(handle)
 
     def bury(self) -> None:
-        """End every coroutine, drop everything that waits, and close."""
+        """Close all coroutines, drop all pending callbacks and close the loop."""
         self.buried = True
         for task in sorted(asyncio.all_tasks(self), key=hash):
             if isinstance(task, SimTask):
@@ -193,17 +193,17 @@ class SimLoop(asyncio.BaseEventLoop):
         self.failures.clear()
         self.close()
 
-    # -- the inside ---------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _set_timer(
-        self, when_ns: int, callback: Callable[..., object], args: tuple[Any, ...], context: Context, life: Life
+        self, when_ns: int, callback: Callable[..., object], args: tuple[Any, ...], context: Context, incarnation: Life
     ) -> SimHandle:
-        timer = SimHandle(callback, args, context, life)
+        timer = SimHandle(callback, args, context, incarnation)
         heapq.heappush(self._timers, (when_ns, self._sequence(), timer))
         return timer
 
     def _run_once(self) -> None:
-        """Run until stopped: one call of asyncio's is one turn, here it is all of them."""
+        """Run until stopped. Unlike asyncio's version, this runs every iteration in one call, for speed."""
         with _known_as_running(self):
             self._run()
 
@@ -219,7 +219,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 handle = choose(ready) if len(ready) > 1 else ready.popleft()
                 if handle._cancelled:
                     continue
-                if handle.life.halted:
+                if handle.incarnation.halted:
                     _divert(handle)
                     continue
                 steps += 1
@@ -235,7 +235,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self.steps = steps
 
     def _advance(self) -> None:
-        """Nothing is ready: go to the next timer's moment; what is due then is ready."""
+        """Advance time to the next timer and queue every callback that is due."""
         if len(self._timers) > self._timers_max:
             self._compact()
         timers = self._timers
@@ -243,7 +243,7 @@ class SimLoop(asyncio.BaseEventLoop):
             when_ns, _, timer = heapq.heappop(timers)
             if timer._cancelled:
                 continue
-            if timer.life.dead:
+            if timer.incarnation.dead:
                 _divert(timer)
                 continue
             if when_ns > self.now:
@@ -260,22 +260,22 @@ class SimLoop(asyncio.BaseEventLoop):
         self._timers_max = 2 * len(self._timers) + COMPACT_AT
 
     def _failed(self, handle: SimHandle, error: BaseException) -> None:
-        if handle.life is ROOT:
-            raise error  # the world or its harness is wrong: nothing that follows would mean anything
+        if handle.incarnation is ROOT:
+            raise error  # a bug in the simulator or harness makes the rest of the run meaningless
         self.call_exception_handler(
             {"message": f"exception in callback {handle!r}", "exception": error, "handle": handle}
         )
 
     def _process_events(self, event_list: Any) -> None:
-        """There are none."""
+        """Do nothing: there is no selector."""
 
     def _write_to_self(self) -> None:
-        """Nobody sleeps."""
+        """Do nothing: the loop never blocks."""
 
 
 @contextmanager
 def _known_as_running(loop: SimLoop) -> Iterator[None]:
-    """Have asyncio answer which loop runs without asking the kernel each time whether the process has forked."""
+    """Patch `get_running_loop` to skip its `getpid` system call."""
     answer = itertools.repeat(loop).__next__
     places = ((asyncio, "get_running_loop"), (events, "get_running_loop"), (events, "_get_running_loop"))
     before = [getattr(module, name) for module, name in places]
@@ -289,9 +289,9 @@ def _known_as_running(loop: SimLoop) -> Iterator[None]:
 
 
 def _divert(handle: SimHandle) -> None:
-    """Keep a handle of a life that must not run now, or never again."""
-    life = handle.life
-    (life.graveyard if life.dead else life.held).append(handle)
+    """Set aside a callback of a paused or dead process."""
+    incarnation = handle.incarnation
+    (incarnation.abandoned if incarnation.dead else incarnation.held).append(handle)
 
 
 def _release(waiter: asyncio.Future[None]) -> None:

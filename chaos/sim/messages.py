@@ -1,9 +1,3 @@
-"""Connections that carry whole messages: the substrate of the direct transport.
-
-Owns: one end with its inbox, closing with a code, back-pressure.
-Must not know: WebSockets, HTTP or what a message means (`chaos.sim.network`).
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -18,61 +12,61 @@ from chaos.sim.net import Listener, Network
 from chaos.sim.pipes import DATA, FIN, RESET
 
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
-"""What travels or waits to be read before `drain` waits."""
+"""`drain` blocks while more than this many bytes are in flight or unread."""
 
 
 class MessageEnd(EndBase):
-    """One end.  `on_open` is called at the accepting end when the first segment arrives."""
+    """An endpoint that carries whole messages. On the server side, `on_open` is called with the first segment."""
 
     def __init__(
-        self, net: Network, life: Life, context: Context, on_open: Callable[[MessageEnd], None] | None = None
+        self, net: Network, incarnation: Life, context: Context, on_open: Callable[[MessageEnd], None] | None = None
     ) -> None:
         self.net = net
-        self.life = life
-        self.host = life.host
+        self.incarnation = incarnation
+        self.host = incarnation.host
         self.context = context
         self._on_open = on_open
         self.gone = self.fin_sent = self.fin_received = False
         self.backlog = []
         self.inbox: deque[Any] = deque()
         self.error: OSError | None = None
-        """Why it is broken."""
+        """The error that broke the connection."""
         self.close_code: Any = None
-        """What the other end closed with."""
+        """The close code sent by the peer."""
         self._reader: asyncio.Future[None] | None = None
         self._left: asyncio.Future[None] | None = None
-        """Who dismissed the reader waits for its leaving."""
+        """Resolved when an interrupted reader has returned."""
         self._writers: list[asyncio.Future[None]] = []
         self._unconsumed = 0
 
     @property
     def closed(self) -> bool:
-        """Whether nothing can be sent any more."""
+        """Whether sending is no longer possible."""
         return self.gone or self.fin_sent
 
     @property
     def ended(self) -> bool:
-        """Whether nothing will arrive any more; what has arrived may still be in the inbox."""
+        """Whether nothing more will arrive. The inbox may still hold messages."""
         return self.gone or self.fin_received
 
     def send(self, message: Any, size: int) -> bool:
-        """Send a message that counts `size` bytes; never blocks.
+        """Send a message of `size` bytes without blocking.
 
         Returns:
-            Whether so much is on its way unread that a writer should wait (`drain`).
+            Whether the caller should wait with `drain`.
 
         Raises:
-            ConnectionResetError: the connection has ended, as far as this end knows.
+            ConnectionResetError: The connection is closed or was reset.
         """
         if self.gone or self.fin_sent:
             raise ConnectionResetError(104, "Connection reset by peer" if self.error else "the connection is closed")
-        if not self.life.dead:
+        if not self.incarnation.dead:
             self._unconsumed += size
             self.out.send(DATA, (size, message))
         return self._unconsumed > UNCONSUMED_MAX_BYTES
 
     async def drain(self) -> None:
-        """Wait while so much is unread; raises ConnectionResetError if it breaks meanwhile."""
+        """Wait until the peer has read enough. Raises ConnectionResetError."""
         while self._unconsumed > UNCONSUMED_MAX_BYTES:
             if self.gone:
                 raise ConnectionResetError(104, "Connection reset by peer")
@@ -85,11 +79,11 @@ class MessageEnd(EndBase):
                     self._writers.remove(writer)
 
     async def receive(self) -> Any:
-        """The next message.
+        """Return the next message.
 
         Raises:
-            EOFError: the other end closed; `close_code` says with what.
-            ConnectionError, OSError: the connection is broken.
+            EOFError: The peer closed the connection. See `close_code`.
+            OSError: The connection is broken.
         """
         while not self.inbox:
             if self.error is not None:
@@ -102,7 +96,7 @@ class MessageEnd(EndBase):
         return self.take()
 
     async def wait(self) -> None:
-        """Return when something may have arrived, or the end."""
+        """Wait until a message may have arrived or the connection has ended."""
         assert self._reader is None, "two readers of one connection"
         self._reader = self.net.loop.create_future()
         try:
@@ -113,7 +107,7 @@ class MessageEnd(EndBase):
                 self._left.set_result(None)
 
     async def dismiss(self) -> None:
-        """Have whoever waits stop waiting, and return once it has."""
+        """Wake the current reader and wait for it to return."""
         reader = self._reader
         if reader is None:
             return
@@ -123,45 +117,45 @@ class MessageEnd(EndBase):
         await left
 
     def take(self) -> Any:
-        """The oldest message of the inbox, which is not empty."""
+        """Pop the oldest message. The inbox must not be empty."""
         size, message = self.inbox.popleft()
         peer = self.peer
         peer._unconsumed -= size
-        if peer._writers and peer._unconsumed <= UNCONSUMED_MAX_BYTES and not peer.life.dead:
+        if peer._writers and peer._unconsumed <= UNCONSUMED_MAX_BYTES and not peer.incarnation.dead:
             peer._wake_writers()
         return message
 
     def finish(self, code: Any = None) -> None:
-        """End our direction after what was sent; what arrives is still taken."""
-        if not (self.gone or self.fin_sent or self.life.dead):
+        """Half-close: send FIN after the pending data, and keep receiving."""
+        if not (self.gone or self.fin_sent or self.incarnation.dead):
             self.fin_sent = True
             self.out.send(FIN, code)
             self._settle()
 
     def close(self, code: Any = None) -> None:
-        """End our direction after what was sent, and take nothing more."""
-        if self.gone or self.life.dead:
+        """Send FIN after the pending data, and stop receiving."""
+        if self.gone or self.incarnation.dead:
             return
         self.finish(code)
         self.gone = True
         self._wake()
 
     def abort(self, *, lingers: bool = True) -> None:
-        """Break it now, after what was sent, or (`lingers` False) without what has not left yet."""
-        if self.gone or self.life.dead:
+        """Reset the connection. With `lingers` false, discard unsent data first."""
+        if self.gone or self.incarnation.dead:
             return
         self.gone = True
         if lingers:
             self.out.send(RESET, None)
         else:
             self.out.reset()
-        self.life.sockets.pop(self, None)
+        self.incarnation.sockets.pop(self, None)
         self._wake()
 
-    # -- EndBase ---------------------------------------------------------------------------------
+    # -- Endpoint -------------------------------------------------------------------------------
 
     def deliver(self, kind: int, data: Any) -> None:
-        """Take what arrived, in order."""
+        """Handle a segment, in order."""
         if kind == DATA:
             self.inbox.append(data)
             reader = self._reader
@@ -174,20 +168,20 @@ class MessageEnd(EndBase):
             try:
                 self._on_open(self)
             except Exception as error:
-                message = "fatal error: nobody took the connection"
+                message = "fatal error: the connection handler failed"
                 self.net.loop.call_exception_handler({"message": message, "exception": error})
                 self.abort()
 
-    def take_reset(self, error: OSError) -> None:
-        """The connection is broken."""
+    def on_reset(self, error: OSError) -> None:
+        """Record the error and wake all readers and writers."""
         self.error = error
         self._wake()
 
     def unread(self) -> bool:
-        """Whether messages wait."""
+        """Return whether the inbox has messages."""
         return bool(self.inbox)
 
-    # -- the inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _wake(self) -> None:
         reader = self._reader
@@ -202,8 +196,8 @@ class MessageEnd(EndBase):
 
 
 def listen(net: Network, port: int, on_open: Callable[[MessageEnd], None]) -> Listener:
-    """Accept message connections on a port of the asking life's machine."""
-    return net.listen(port, lambda its_net, life, context: MessageEnd(its_net, life, context, on_open))
+    """Accept message connections on a port of the calling process's machine."""
+    return net.listen(port, lambda its_net, incarnation, context: MessageEnd(its_net, incarnation, context, on_open))
 
 
 async def dial(net: Network, host: str, port: int) -> MessageEnd:

@@ -1,11 +1,10 @@
-"""The network of a world: hosts, addresses, listeners, links, and making connections.
+"""Simulated TCP: addresses, listeners, handshakes, in-order delivery, retransmission and resets.
 
-Owns: the directed link matrix, names and ports, the handshake, resets.
-Must not know: what travels over a connection (`streams`, `messages`), or who injects faults.
+Faults can target two things. `link(a, b)` is every packet from `a` to `b`, like one direction of a cable. `route(a, b)`
+is both directions of the connections that `a` opens to `b`, like a proxy in front of `b`. Scenario files use routes.
 
-There are two matrices.  `link(a, b)` is packets from `a` to `b`, whoever dialled: the truth of a cable.  `route(a, b)`
-is the connections that `a` dials to `b`, in both directions: what a proxy in front of `b` can do, and what a one-way
-cut of scenarios means (`chaos.links`).
+A lost segment blocks the ones behind it until it is retransmitted, after 200 ms with exponential backoff. So a long cut
+is followed by a long wait, unless the sender reconnects. Acknowledgements are not modelled.
 """
 
 from __future__ import annotations
@@ -15,15 +14,12 @@ import os
 from collections.abc import Callable, Iterable
 from contextvars import Context, copy_context
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
-from chaos.sim.links import MS, US, Impairment, Link
+from chaos.sim.links import US, Impairment, Link
 from chaos.sim.lives import LIFE, NS_PER_S, Life
 from chaos.sim.loop import SimLoop
 from chaos.sim.pipes import OPEN, RESET, Pipe
-
-if TYPE_CHECKING:
-    from chaos.sim.host import SimHost
 
 LATENCY_NS: Final = (200 * US, 800 * US)
 LOOPBACK_NS: Final = (20 * US, 40 * US)
@@ -32,47 +28,60 @@ EPHEMERAL_PORT: Final = 32_768
 LOCAL_NAMES: Final = frozenset({"", "localhost", "127.0.0.1", "0.0.0.0", "::", "::1"})  # noqa: S104  names, not a bind
 
 
+class NetworkHost(Protocol):
+    """The part of a simulated machine that the network uses."""
+
+    name: str
+    address: str
+    powered: bool
+    listeners: dict[int, Listener]
+
+    def free_port(self) -> int:
+        """Return an unused ephemeral port."""
+        ...
+
+
 class Listener:
-    """A port that a life listens on.
+    """A listening port.
 
     Args:
-        accept: makes the accepting end of a connection; called at the dialer's last packet of the handshake.
+        accept: Creates the server's endpoint when a handshake completes.
     """
 
-    __slots__ = ("accept", "context", "host", "life", "open", "port")
+    __slots__ = ("accept", "context", "host", "incarnation", "open", "port")
 
-    def __init__(self, life: Life, port: int, accept: Callable[[Network, Life, Context], Any]) -> None:
-        self.life = life
-        self.host = life.host
+    def __init__(self, incarnation: Life, port: int, accept: Callable[[Network, Life, Context], Any]) -> None:
+        self.incarnation = incarnation
+        self.host = incarnation.host
         self.port = port
         self.accept = accept
         self.context = copy_context()
         self.open = True
 
     def close(self) -> None:
-        """Refuse from now on; connections go on."""
+        """Refuse new connections. Existing ones stay open."""
         if self.open:
             self.open = False
             self.host.listeners.pop(self.port, None)
-            self.life.sockets.pop(self, None)
+            self.incarnation.sockets.pop(self, None)
 
-    def died(self) -> None:
-        """The life ended."""
+    def on_process_exit(self) -> None:
+        """Close the port of the dead process."""
         self.close()
 
-    def went_dark(self) -> None:
-        """The machine lost power."""
+    def on_power_loss(self) -> None:
+        """Close the port."""
         self.close()
 
 
 class Network:
-    """The network of one world.
+    """The network of one simulation.
 
     Args:
-        loop: its time.
-        dice: for latency and loss alone.
-        latency_ns: (least, most) one way between two machines without faults.
-        loss: share of segments lost on every link, faults or not.
+        loop: The simulation's event loop.
+        rng: Used only for latency and loss.
+        latency_ns: (min, max) one-way latency between two machines without faults.
+        loss: Baseline fraction of segments lost on every link.
     """
 
     def __init__(
@@ -80,13 +89,13 @@ class Network:
     ) -> None:
         self.loop = loop
         self.random = dice.random
-        self.hosts: dict[str, SimHost] = {}
+        self.hosts: dict[str, NetworkHost] = {}
         self.drops: dict[str, int] = {}
         """Segments lost so far, by reason: cut, loss, down."""
         self.on_drop: Callable[[str, str, str, int], None] | None = None
         """Called with (reason, source, target, segments)."""
         self.over = False
-        self._by_address: dict[str, SimHost] = {}
+        self._by_address: dict[str, NetworkHost] = {}
         self._links: dict[tuple[str, str], Link] = {}
         self._routes: dict[tuple[str, str], Link] = {}
         self._latency_ns = latency_ns
@@ -95,7 +104,7 @@ class Network:
     # -- faults -------------------------------------------------------------------------------
 
     def link(self, source: str, target: str) -> Link:
-        """Packets from `source` to `target`."""
+        """Return the link that carries packets from `source` to `target`."""
         link = self._links.get((source, target))
         if link is None:
             least, most = LOOPBACK_NS if source == target else self._latency_ns
@@ -104,7 +113,7 @@ class Network:
         return link
 
     def route(self, dialer: str, target: str) -> Link:
-        """Connections that `dialer` makes to `target`; adds nothing without faults."""
+        """Return the route for connections that `dialer` opens to `target`. It has no effect unless impaired."""
         route = self._routes.get((dialer, target))
         if route is None:
             route = self._routes[dialer, target] = Link(dialer, target, 0, 0, 0.0)
@@ -113,24 +122,24 @@ class Network:
     def impair(
         self, name: str, pairs: Iterable[tuple[str, str]], impairment: Impairment, *, routes: bool = False
     ) -> None:
-        """Put a fault on links (or routes), all at the same moment, under a name that `heal` takes off."""
+        """Apply a named impairment to several links, or routes, at once."""
         find = self.route if routes else self.link
         for source, target in pairs:
             find(source, target).impair(name, impairment)
 
     def heal(self, name: str) -> None:
-        """Take a fault off everywhere."""
+        """Remove a named impairment from all links and routes."""
         for link in (*self._links.values(), *self._routes.values()):
             link.heal(name)
 
     def heal_all(self) -> None:
-        """Take every fault off."""
+        """Remove all impairments."""
         for link in (*self._links.values(), *self._routes.values()):
             for name in tuple(link.impairments):
                 link.heal(name)
 
     def reset(self, source: str, target: str) -> int:
-        """Break every connection that `source` dialled to `target`: both ends get a reset; returns how many."""
+        """Reset both ends of every connection that `source` opened to `target`. Return the number of connections."""
         pipes = [pipe for pipe in self.route(source, target).pipes if pipe.near.host.name == source]
         for pipe in pipes:
             for end in (pipe.near, pipe.far):
@@ -144,75 +153,75 @@ class Network:
             self.on_drop(why, link.source, link.target, count)
 
     def forget(self) -> None:
-        """The world ends."""
+        """Drop all hosts and links at the end of the simulation."""
         self.over = True
         for each in (self._links, self._routes, self.hosts, self._by_address):
             each.clear()
 
     # -- names --------------------------------------------------------------------------------
 
-    def add_host(self, host: SimHost) -> str:
-        """Give a host its address."""
-        assert host.name not in self.hosts, f"there is a host {host.name} already"
+    def add_host(self, host: NetworkHost) -> str:
+        """Register a host and return its new IP address."""
+        assert host.name not in self.hosts, f"duplicate host name {host.name}"
         number = len(self.hosts) + 1
         address = f"10.0.{number >> 8}.{number & 255}"
         self.hosts[host.name] = self._by_address[address] = host
         return address
 
-    def find(self, name: str) -> SimHost:
-        """The host of a name or address; the asker's own for local names.
+    def find(self, name: str) -> NetworkHost:
+        """Resolve a name or address. Local names resolve to the caller's host.
 
         Raises:
-            OSError: nobody has that name.
+            OSError: No host has that name.
         """
         if name in LOCAL_NAMES:
-            mine: SimHost | None = LIFE.get().host
-            assert mine is not None, "the harness has no machine; name one"
+            mine: NetworkHost | None = LIFE.get().host
+            assert mine is not None, "the harness has no machine, so it cannot resolve a local name"
             return mine
         host = self.hosts.get(name) or self._by_address.get(name)
         if host is None:
-            raise OSError(errno.EHOSTUNREACH, f"no machine is called {name}")
+            raise OSError(errno.EHOSTUNREACH, f"unknown host {name}")
         return host
 
-    # -- listening and dialling -----------------------------------------------------------------
+    # -- listening and connecting ---------------------------------------------------------------
 
     def listen(self, port: int, accept: Callable[[Network, Life, Context], Any]) -> Listener:
-        """Listen on a port of the asking life's machine; 0 chooses one.
+        """Listen on a port of the calling process's machine. Port 0 picks a free one.
 
         Raises:
-            OSError: EADDRINUSE.
+            OSError: The port is in use.
         """
-        life = LIFE.get()
-        host = life.host
-        assert host is not None, "the harness listens nowhere"
+        incarnation = LIFE.get()
+        host = incarnation.host
+        assert host is not None, "the harness cannot listen; spawn a process on a machine"
         if not port:
             port = host.free_port()
         if port in host.listeners:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        listener = host.listeners[port] = Listener(life, port, accept)
-        if not life.dead:
-            life.sockets[listener] = None
+        listener = host.listeners[port] = Listener(incarnation, port, accept)
+        if not incarnation.dead:
+            incarnation.sockets[listener] = None
         return listener
 
     async def dial(self, name: str, port: int, make: Callable[[Network, Life, Context], Any]) -> Any:
-        """Make a connection; returns the dialling end that `make` made, with the accepting end at `peer`.
+        """Open a connection and return the client endpoint created by `make`.
 
         Raises:
-            OSError: refused, or no answer to any SYN.
+            OSError: The connection was refused or timed out.
         """
-        life = LIFE.get()
-        assert life.host is not None, "the harness dials nowhere; spawn a process on a machine"
-        source, target = life.host, self.find(name)
+        incarnation = LIFE.get()
+        assert incarnation.host is not None, "the harness cannot connect; spawn a process on a machine"
+        source, target = incarnation.host, self.find(name)
         for attempt in range(SYN_RETRIES + 1):
             started_ns = self.loop.now
             listener = await self._handshake(source, target, port)
             if listener is not None:
-                return self._connect(life, listener, source, target, make)
+                return self._connect(incarnation, listener, source, target, make)
             await self.loop.sleep_until(started_ns + (NS_PER_S << attempt))
         raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
-    async def _handshake(self, source: SimHost, target: SimHost, port: int) -> Listener | None:
-        """One SYN and its answer; None if either is lost."""
+    async def _handshake(self, source: NetworkHost, target: NetworkHost, port: int) -> Listener | None:
+        """Simulate one SYN and its reply. Return None if either is lost."""
         there, back = self.link(source.name, target.name), self.link(target.name, source.name)
         route = self.route(source.name, target.name)
         if self._lost(there) or self._lost(route):
@@ -246,15 +255,15 @@ class Network:
 
     def _connect(
         self,
-        life: Life,
+        incarnation: Life,
         listener: Listener,
-        source: SimHost,
-        target: SimHost,
+        source: NetworkHost,
+        target: NetworkHost,
         make: Callable[[Network, Life, Context], Any],
     ) -> Any:
-        """Both ends exist; the accepting one hears of it with the first segment."""
-        near = make(self, life, copy_context())
-        far = listener.accept(self, listener.life, listener.context.copy())
+        """Create both endpoints. The server is notified when the first segment arrives."""
+        near = make(self, incarnation, copy_context())
+        far = listener.accept(self, listener.incarnation, listener.context.copy())
         port = source.free_port()
         near.local, near.remote = (source.address, port), (target.address, listener.port)
         far.local, far.remote = near.remote, near.local
@@ -263,15 +272,15 @@ class Network:
         near.out = Pipe(self, near, far, self.link(source.name, target.name), route)
         far.out = Pipe(self, far, near, self.link(target.name, source.name), route)
         for end in (near, far):
-            if end.life.dead:
-                end.answer_reset()
+            if end.incarnation.dead:
+                end.mark_closed()
             else:
-                end.life.sockets[end] = None
+                end.incarnation.sockets[end] = None
         near.out.send(OPEN, None)
         return near
 
     def send_reset(self, end: Any) -> None:
-        """A packet came for an end that is not there any more: its sender is told, if that gets through."""
+        """Answer a segment for a closed endpoint with a reset, unless the return path is cut."""
         back: Pipe = end.out
         if not (back.cut or back.far.host is None):
             at = self.loop.now + self._draw_ns(back.link)
@@ -282,10 +291,7 @@ def _deliver_reset(back: Pipe) -> None:
     far = back.far
     if back.cut:
         return
-    if not far.life.halted:
+    if not far.incarnation.halted:
         far.arrive(RESET, None)
     elif far.host.powered:
         far.arrive_halted(RESET, None)
-
-
-__all__ = ["MS", "Impairment", "Listener", "Network"]

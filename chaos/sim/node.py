@@ -1,11 +1,7 @@
-"""A node of the simulated cluster: one machine with its kernel, a sandboxer and an agent.
+"""A simulated worker node: one machine with a kernel, a production sandboxer and a production agent.
 
-Owns: starting, killing and restarting them, alone and together; power, pauses, a wiped directory.
-Must not know: replicas, schedules of faults, checkers.
-
-The agent is `agents.agent.Agent` itself, the sandboxer's code is production's (`chaos.sim.sandboxer`).  Kernel and
-workloads are lives of the machine as processes are, so a pause holds them back and a power loss ends them.  An agent
-that ends by itself is started again, as by a service manager.
+The kernel and its workloads pause and lose power with the machine. An agent that exits on its own is restarted, as a
+service manager would do.
 """
 
 from __future__ import annotations
@@ -38,13 +34,13 @@ PARTS: Final = ("agent", "sandboxer", "both")
 
 
 class SimNode:
-    """One node.
+    """One worker node, with methods to start, kill, pause and wipe it.
 
     Args:
-        host: its machine.
-        settings: of its agent.
-        store: what its workloads write to.
-        traits: of its kernel.
+        host: The node's machine.
+        settings: The agent's settings.
+        store: The external store that workloads write to.
+        traits: The features of the node's kernel.
     """
 
     def __init__(
@@ -57,43 +53,43 @@ class SimNode:
         self.agent: Process | None = None
         self.sandboxer: Sandboxer | None = None
         self.wanted = False
-        """Whether the agent is to run."""
+        """Whether the agent should be running."""
         self.failures: list[str] = []
-        """Why agents ended that were not told to."""
+        """Exceptions with which agents exited."""
         self._kernel: Kernel | None = None
         self._stop: asyncio.Event | None = None
         self._dice = host.world.stream(f"node:{host.name}")
 
     @property
     def name(self) -> str:
-        """Of node and machine."""
+        """The name of the node and its machine."""
         return self.host.name
 
     @property
     def kernel(self) -> Kernel:
-        """Of the present boot."""
-        assert self._kernel is not None, f"{self.name} was never switched on"
+        """The kernel of the current boot."""
+        assert self._kernel is not None, f"{self.name} is not powered on"
         return self._kernel
 
     def running(self) -> list[tuple[str, int]]:
-        """(allocation, epoch) of everything that really has a process, sorted."""
+        """Return the sorted (allocation, epoch) pairs that have a live process."""
         return sorted(self.workloads())
 
     def workloads(self) -> dict[tuple[str, int], Workload]:
-        """What really has a process, by (allocation, epoch)."""
+        """Return the workloads that have a live process, by (allocation, epoch)."""
         found = () if self._kernel is None else self._kernel.running()
         return {(workload.allocation, workload.epoch): workload for workload in found}
 
     # -- starting ---------------------------------------------------------------------------------
 
     def power_on(self) -> None:
-        """Switch the machine on, if it is not."""
+        """Power the machine on if it is off."""
         self.host.power_on()
         if self._kernel is None:
             self._kernel = self._boot()
 
     def start(self) -> None:
-        """Start the agent, on a machine that is on."""
+        """Power the machine on and start the agent."""
         self.power_on()
         self.wanted = True
         if self.agent is None or not self.agent.alive:
@@ -104,7 +100,7 @@ class SimNode:
         agent.exited.add_done_callback(lambda done: self._agent_ended(agent, done))
 
     def _agent_ended(self, agent: Process, done: asyncio.Future[Any]) -> None:
-        """An agent that ended by itself comes again; one that was killed does when somebody starts it."""
+        """Schedule a restart if the agent exited on its own. A killed agent waits for `start`."""
         if done.exception() is not None:
             self.failures.append(repr(done.exception()))
         if self.wanted and agent is self.agent and self.host.powered:
@@ -137,7 +133,7 @@ class SimNode:
         home.close()
 
     async def connect(self, tracer: Tracer) -> SandboxClient:
-        """See `agents.agent.connect_sandboxer`."""
+        """Connect to the sandboxer, starting one if needed."""
         context = copy_context()
 
         async def opened() -> Any:
@@ -146,7 +142,7 @@ class SimNode:
         return await SandboxClient.over(opened, clocks=tracer)
 
     async def _sandboxer_ready(self) -> Sandboxer:
-        """The sandboxer that answers; one is started where none does."""
+        """Return a ready sandboxer, starting one if none is running."""
         found = self.sandboxer
         if found is None or not found.process.alive:
             found = self._spawn_sandboxer()
@@ -168,7 +164,7 @@ class SimNode:
     # -- faults -----------------------------------------------------------------------------------
 
     def crash(self, part: str = "agent") -> None:
-        """Kill the agent, the sandboxer, or both; an agent comes back with `start`, a sandboxer with its agent."""
+        """Kill the agent, the sandboxer or both. `start` restarts the agent, and the agent restarts the sandboxer."""
         assert part in PARTS, f"no part {part!r}"
         if part != "sandboxer":
             self.wanted = False
@@ -178,28 +174,28 @@ class SimNode:
             self.sandboxer.process.crash()
 
     def crash_sandboxer_at(self, step: str) -> bool:
-        """Kill the sandboxer in the middle of the next such step (`syscalls.STEPS`); False if there is none."""
+        """Kill the sandboxer at the next such crash point. Return False if it is not running."""
         if self.sandboxer is None or not self.sandboxer.process.alive or not self.sandboxer.ready.done():
             return False
         self.sandboxer.die_at(step)
         return True
 
     def stop_agent(self) -> None:
-        """SIGTERM to the agent: it says goodbye, and leaves its workloads as the settings say."""
+        """Shut the agent down gracefully, as SIGTERM does."""
         self.wanted = False
         if self._stop is not None and self.agent is not None and self.agent.alive:
             self._stop.set()
 
     def pause(self) -> None:
-        """Nothing on the machine runs, workloads included."""
+        """Pause the machine, including its workloads."""
         self.host.pause()
 
     def resume(self) -> None:
-        """It goes on."""
+        """Resume the machine."""
         self.host.resume()
 
     def power_off(self) -> None:
-        """Everything ends, unsynced bytes are lost; `start` switches it on again, with another boot id."""
+        """Cut the power, killing everything and dropping unsynced data. `start` boots the machine again."""
         self.wanted = False
         if self._kernel is not None and self.host.powered:
             self._kernel.power_off()
@@ -208,25 +204,25 @@ class SimNode:
         self.agent = self.sandboxer = None
 
     def wipe(self) -> None:
-        """The directory is gone: identity and journal.  Agent and sandboxer must not run; workloads may."""
+        """Kill the agent and sandboxer and delete their identity and journal. Workloads may keep running."""
         self.crash("both")
         for directory in (AGENT_DIRECTORY, DIRECTORY):
             self.host.disks.wipe(directory)
 
-    # -- the inside -------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _boot(self) -> Kernel:
         world, host = self.host.world, self.host
         process = host.spawn("kernel", _forever)
         tracer = process.machine.tracer(self.name, "sim", roll_bytes=0, heartbeat_sample=0, meta={"process": "kernel"})
         context = copy_context()
-        context.run(LIFE.set, process.life)
+        context.run(LIFE.set, process.incarnation)
         dice = world.stream(f"kernel:{host.boot_id}")
         return Kernel(self.name, host.boot_id, _Timers(host, context), dice, tracer, self.traits, self.store.write)
 
 
 class _Timers:
-    """The machine's time, in its kernel's life; satisfies `kernel.Timers`."""
+    """The kernel's clock and timers, which stop when the machine is paused or powered off."""
 
     def __init__(self, host: SimHost, context: Context) -> None:
         self._loop = host.world.loop
@@ -236,7 +232,7 @@ class _Timers:
         self._true_delay_ns = host.clock.true_delay_ns
 
     def after(self, delay_ns: int, callback: Callable[[], None]) -> None:
-        """See `kernel.Timers`."""
+        """Run `callback` after `delay_ns` on the machine's clock."""
         self._loop.at(self._loop.now + self._true_delay_ns(delay_ns), callback, context=self._context)
 
 
@@ -245,5 +241,5 @@ async def _forever(machine: ProcessHost) -> None:
 
 
 def _no_output(allocation: str, cursor: Cursor | None, lines_max: int, live: tuple[int, ...]) -> Chunk | None:
-    """Simulated workloads write none."""
+    """Return no logs: simulated workloads produce no output."""
     return None

@@ -1,10 +1,7 @@
-"""What of Python's standard library tells time or throws dice, replaced while a world runs.
+"""Patch the standard library's time and randomness functions for the duration of a simulation.
 
-Owns: the list of replacements and undoing them.
-Must not know: who calls them; production code is given its clock and dice, the libraries under it are not.
-
-A module that was imported while a world ran may have kept a replacement for good: outside of any world they tell the
-machine's time.
+Production code gets its clock and RNG injected, but libraries such as aiohttp do not. A module imported during a
+simulation may keep a patched function, so the time functions fall back to the real clock afterwards.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ def _wall() -> float:
 
 
 def _numbered(self: Any) -> int:
-    """A hash that repeats, for what libraries keep in sets and iterate."""
+    """Return a deterministic hash, for objects that libraries keep in sets."""
     number: int | None = self.__dict__.get("_sim_number")
     if number is None:
         number = self.__dict__["_sim_number"] = NUMBERS.next()
@@ -59,15 +56,15 @@ def _numbered(self: Any) -> int:
 
 
 def _sleep(seconds: float) -> None:
-    raise RuntimeError("time.sleep holds up the whole simulated world")
+    raise RuntimeError("time.sleep would block the whole simulated world")
 
 
 class Patches:
-    """Puts the replacements in force; `undo` takes them off.
+    """Install and remove the patches.
 
     Args:
-        loop: of the world.
-        dice: for the global functions of chance.
+        loop: The simulation's event loop.
+        rng: Backs the global `random`, `os.urandom` and `uuid` functions.
     """
 
     def __init__(self, loop: SimLoop, dice: random.Random) -> None:
@@ -78,7 +75,7 @@ class Patches:
         self._cpu_clock: Callable[[int], int] = time.clock_gettime_ns
 
     def apply(self) -> None:
-        """Put them in force."""
+        """Install the patches."""
         dice = self._dice
         self._state = random.getstate()
         random.seed(dice.getrandbits(64))
@@ -99,12 +96,12 @@ class Patches:
         self._set(uuid, "uuid4", self._uuid)
         self._set(uuid, "uuid1", self._uuid)
         self._set(asyncio, "Task", SimTask)  # aiohttp calls it by name on Python 3.12 and later
-        self._set(aiohttp.connector, "monotonic", _now)  # the age of names in its cache
+        self._set(aiohttp.connector, "monotonic", _now)  # used for the age of DNS cache entries
         self._set(ResponseHandler, "__hash__", _numbered)  # a connector keeps its connections in a set
         self._set(aiohappyeyeballs.impl, "socket", SimpleNamespace(socket=SimSocket))
 
     def undo(self) -> None:
-        """Take them off, latest first."""
+        """Remove the patches in reverse order."""
         while self._undo:
             owner, name, original = self._undo.pop()
             setattr(owner, name, original)

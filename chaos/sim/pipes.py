@@ -1,13 +1,3 @@
-"""One direction of a connection: reliable and in order, as TCP is, at TCP's price.
-
-Owns: arrival times, loss and retransmission with a doubling time-out, what is in flight when a link is cut.
-Must not know: what the segments mean, or who sits at the ends beyond `End`.
-
-A lost segment holds up those behind it until it is sent again: after 200 ms, then twice as long each time.  A cut loses
-what is in flight; after the heal the next retransmission gets through, so a long cut is followed by a long wait unless
-somebody dials anew.  Acknowledgements are not modelled: they are taken to get through whenever data does.
-"""
-
 from __future__ import annotations
 
 import errno
@@ -24,7 +14,7 @@ if TYPE_CHECKING:
     from chaos.sim.net import Network
 
 OPEN, DATA, FIN, RESET = 0, 1, 2, 3
-"""Kinds of segments: the dialer's first, payload, end of one direction, end of both."""
+"""Segment kinds: the client's first segment, payload, half-close and reset."""
 RTO_FIRST_NS: Final = 200_000_000
 RTO_MAX_NS: Final = 120 * NS_PER_S
 RETRIES_MAX: Final = 15
@@ -32,29 +22,29 @@ OVERHEAD_BYTES: Final = 64
 
 
 class End(Protocol):
-    """One end of a connection, as a pipe sees it."""
+    """The interface of an endpoint that a pipe needs."""
 
-    life: Life
+    incarnation: Life
     context: Context
     host: Any
 
     def arrive(self, kind: int, data: Any) -> None:
-        """A segment arrived; runs in `context`, and never while the life is halted."""
+        """Handle a segment. Runs in `context`, and only while the process is running."""
         ...
 
     def arrive_halted(self, kind: int, data: Any) -> None:
-        """A segment arrived at a machine whose process is dead or paused."""
+        """Handle a segment for a dead or paused process."""
         ...
 
     def broken(self, error: OSError) -> None:
-        """What was sent was never acknowledged."""
+        """Fail the connection because retransmission gave up."""
         ...
 
 
 class Pipe:
-    """From `near` to `far`.
+    """One direction of a connection, from `near` to `far`, with reliable in-order delivery.
 
-    `clear`: the next segment is lost by the link's usual loss, or needs nothing but an arrival time.
+    `clear` enables the fast path: nothing awaits retransmission, and only latency and random loss apply.
     """
 
     __slots__ = (
@@ -85,7 +75,7 @@ class Pipe:
         self.route = route
         self.flight: deque[SimHandle] = deque()
         self.waiting: deque[tuple[int, Any]] = deque()
-        """Lost, or behind something lost."""
+        """Segments awaiting retransmission, and those queued behind them."""
         self.last_ns = 0
         self._rto_ns = RTO_FIRST_NS
         self._retries = 0
@@ -96,7 +86,7 @@ class Pipe:
         self.clear = link.plain and not route.impairments
 
     def send(self, kind: int, data: Any) -> None:
-        """Take a segment on its way; never blocks."""
+        """Send a segment without blocking."""
         if self.clear:
             loop, link = self._loop, self.link
             if link.loss and self._random() < link.loss:
@@ -114,14 +104,14 @@ class Pipe:
                 self._transmit(kind, data)
 
     def reset(self) -> None:
-        """End both directions now: what has not left, or would have to be sent again, is forgotten."""
+        """Send a reset and discard the segments awaiting retransmission."""
         if not self.stopped:
             self.waiting.clear()
             self._transmit(RESET, None)
             self.silence()
 
     def stop(self) -> None:
-        """Nothing is sent or arrives any more."""
+        """Stop sending and drop the segments in flight."""
         if self.stopped:
             return
         self.stopped, self.clear = True, False
@@ -130,26 +120,26 @@ class Pipe:
         self._retire()
 
     def silence(self) -> None:
-        """The sending machine went dark: what it would have sent again is lost, what is in flight arrives."""
+        """Stop sending and retransmitting. Segments in flight still arrive."""
         self.clear = False
         self.stopped = True
         self.waiting.clear()
         self._retire()
 
     def lose_flight(self) -> None:
-        """What is in flight does not arrive; it is sent again."""
+        """Drop the segments in flight and queue them for retransmission."""
         if self.flight:
             self._lose(self._recalled(), "cut")
 
     def link_changed(self, *, cut_now: bool) -> None:
-        """The link or the route got better or worse."""
+        """React to a change in the impairments of the link or route."""
         if cut_now:
             self.lose_flight()
         self.clear = self.link.plain and not self.route.impairments and not self.waiting and not self.stopped
 
     @property
     def cut(self) -> bool:
-        """Whether nothing gets through now."""
+        """Whether the link or route is cut."""
         return self.link.cut or self.route.cut
 
     # -- the slow path ----------------------------------------------------------------------
@@ -170,17 +160,17 @@ class Pipe:
         return True
 
     def _lose_one(self, why: str, kind: int, data: Any) -> bool:
-        """A segment is lost as it is sent; returns False if it is to be sent again."""
+        """Drop a segment at send time. Return False if it will be retransmitted."""
         self._net.dropped(why, self.link, 1)
         if kind == RESET:
-            return True  # a reset is not repeated: the other end finds out when it next sends
+            return True  # resets are not retransmitted; the peer finds out when it next sends
         self.waiting.appendleft((kind, data))
         self.clear = False
         self._wait()
         return False
 
     def _lost(self) -> str:
-        """Why a segment sent now is lost; "" if it is not."""
+        """Decide whether a segment sent now is lost. Return the reason, or ""."""
         if self.link.cut or self.route.cut:
             return "cut"
         if not self.far.host.powered:
@@ -196,7 +186,7 @@ class Pipe:
             self._retry = self._loop.at_root(self._loop.now + self._rto_ns, _WORLD, self._again)
 
     def _again(self) -> None:
-        """The retransmission time-out."""
+        """Retransmit after a timeout, or fail the connection after too many retries."""
         self._retry = None
         self._retries += 1
         if self._retries > RETRIES_MAX:
@@ -210,12 +200,12 @@ class Pipe:
             self._rto_ns, self._retries = RTO_FIRST_NS, 0
         self.clear = self.link.plain and not self.route.impairments
 
-    # -- arriving ---------------------------------------------------------------------------
+    # -- delivery -------------------------------------------------------------------------------
 
     def _arrive(self, kind: int, data: Any) -> None:
         self.flight.popleft()
         far = self.far
-        halted = far.life.halted
+        halted = far.incarnation.halted
         if halted and not far.host.powered:
             self._lose([(kind, data), *self._recalled()], "down")
             return
@@ -229,7 +219,7 @@ class Pipe:
             far.arrive(kind, data)
 
     def _recalled(self) -> list[tuple[int, Any]]:
-        """Take back what is in flight."""
+        """Cancel and return the segments in flight."""
         segments = [timer._args for timer in self.flight]
         for timer in self.flight:
             timer.cancel()
@@ -237,7 +227,7 @@ class Pipe:
         return segments
 
     def _lose(self, segments: list[tuple[int, Any]], why: str) -> None:
-        """These do not arrive; they are sent again, before all that waits."""
+        """Drop segments and put them at the front of the retransmission queue."""
         self._net.dropped(why, self.link, len(segments))
         if not self.stopped:
             self.waiting.extendleft(reversed(segments))
@@ -253,11 +243,11 @@ class Pipe:
 
 
 _WORLD: Final = Context()
-"""The world's own callbacks carry no life."""
+"""An empty context for callbacks that belong to no process."""
 
 
 def _size(data: Any) -> int:
-    """Bytes of a segment, roughly: a stream's pieces, or a message with its size."""
+    """Estimate a segment's size in bytes. The data is a list of stream chunks or a (size, message) pair."""
     if isinstance(data, list):
         return sum(map(len, data)) + OVERHEAD_BYTES
     return (data[0] if isinstance(data, tuple) else 0) + OVERHEAD_BYTES

@@ -1,8 +1,3 @@
-"""Processes of a simulated machine, and what its kernel needs of the machine.
-
-Owns: their shapes.  Must not know: how processes come and go (`chaos.sim.kernel`).
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
@@ -29,14 +24,14 @@ class Emits(Protocol):
 
 
 class Timers(Protocol):
-    """The machine's time: a clock, and callbacks that power-off ends and a pause holds back."""
+    """A machine's clock and timers. Timers are deferred by a pause and cancelled by a power loss."""
 
     def now_ns(self) -> int:
-        """CLOCK_BOOTTIME."""
+        """Return CLOCK_BOOTTIME in nanoseconds."""
         ...
 
     def wall_ns(self) -> int:
-        """Unix time, as the machine believes it."""
+        """Return the machine's Unix time in nanoseconds."""
         ...
 
     def after(self, delay_ns: int, callback: Callable[[], None]) -> None:
@@ -45,21 +40,23 @@ class Timers(Protocol):
 
 
 class Traits:
-    """What this kernel is like.
+    """Optional kernel features.
 
-    `tells_exits`: PIDFD_INFO_EXIT (Linux ≥ 6.15).  `oom_groups`: it kills a group whole (cgroup v2).
+    Attributes:
+        pidfd_exit_info: Whether a pidfd reports the exit status of a reaped process (PIDFD_INFO_EXIT, Linux 6.15).
+        oom_groups: Whether an OOM kill takes the whole cgroup (cgroup v2).
     """
 
-    __slots__ = ("oom_groups", "tells_exits")
+    __slots__ = ("oom_groups", "pidfd_exit_info")
 
-    def __init__(self, *, tells_exits: bool = True, oom_groups: bool = False) -> None:
-        self.tells_exits = tells_exits
+    def __init__(self, *, pidfd_exit_info: bool = True, oom_groups: bool = False) -> None:
+        self.pidfd_exit_info = pidfd_exit_info
         self.oom_groups = oom_groups
 
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """One process.  `parent` is what waits for it, None = the machine's init, which reaps within milliseconds."""
+    """An entry in the process table. A `parent` of None means the machine's init, which reaps within milliseconds."""
 
     pid: int
     ticks: int
@@ -69,21 +66,21 @@ class Process:
     """The init of its PID namespace."""
     group: str = ""
     dies_with: object | None = None
-    """It is killed when this ends."""
+    """The process is killed when this one exits."""
     workload: Workload | None = None
     foreign: bool = False
-    """It has nothing to do with the cluster; its number may be one that a workload had."""
+    """Whether it is unrelated to the cluster. It may have reused a workload's PID."""
     alive: bool = True
     reaped: bool = False
     status: int = 0
-    """Its wait status, once it ended."""
+    """The wait status, once the process has exited."""
     watchers: list[Callable[[], None]] = field(default_factory=list)
-    """Called when it ends."""
+    """Callbacks for the process's exit."""
 
 
 @dataclass(slots=True, eq=False)
 class Workload:
-    """One attempt's processes, and who it is to the world outside."""
+    """The processes and identity of one attempt."""
 
     allocation: str
     epoch: int
@@ -92,7 +89,7 @@ class Workload:
     main: Process | None = None
     running: bool = False
     left: int = 0
-    """Processes of the program that live: the main one and what it forked."""
+    """Number of live processes, including the main one."""
     memory_gone: bool = False
     command: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)

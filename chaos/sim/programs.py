@@ -1,12 +1,15 @@
-"""What simulated workloads do: how long they run, how they end, how they take SIGTERM.
+"""Derive the behaviour of a simulated workload from its command line.
 
-Owns: the meaning of a command line, and what is drawn where it says nothing.
-Must not know: processes, time, or who starts them.
+``/bin/sim-run MS|forever CODE [OPTION…]`` runs for MS milliseconds and exits with CODE. Other behaviour is random
+unless an option fixes it:
 
-``/bin/sim-run MS|forever CODE [WORD…]`` is the program made for simulated runs; words fix what would be drawn:
-``obeys``, ``dies`` and ``ignores`` (SIGTERM), ``forks``, ``alone`` (no child left behind), ``oom``, ``lean`` (no OOM),
-``quiet`` (writes nothing outside).  ``sleep``, ``true`` and ``false`` mean what they say; any other program runs until
-it is told to end, and ``/bin/sim-missing`` is none.
+- ``obeys``, ``dies``, ``ignores``: the reaction to SIGTERM.
+- ``forks``, ``alone``: whether it leaves a child process behind.
+- ``oom``, ``lean``: whether it runs out of memory.
+- ``quiet``: it does not write to the external store.
+
+``sleep``, ``true`` and ``false`` behave as usual, ``/bin/sim-missing`` fails to start, and any other command runs until
+it is stopped.
 """
 
 from __future__ import annotations
@@ -25,23 +28,23 @@ EFFECT_EVERY_MS: Final = 2_000
 
 
 class Program(Struct, frozen=True):
-    """One run of a program.  Times in nanoseconds of its machine."""
+    """The behaviour of one run of a program. Times are nanoseconds on its machine's clock."""
 
     runs_ns: int
     code: int
     term: str = DIES
-    """What SIGTERM does: `OBEYS` (it ends with code 0 after `term_ns`), `DIES` (at once, by it), `IGNORES`."""
+    """Reaction to SIGTERM: `OBEYS` exits with 0 after `term_ns`, `DIES` is killed at once, `IGNORES` continues."""
     term_ns: int = 0
     helpers: int = 0
-    """Processes it leaves behind in its group."""
+    """Number of child processes that it leaves in its cgroup."""
     oom_ns: int = FOREVER_NS
-    """When it has taken more memory than it may."""
+    """When it exceeds its memory limit."""
     effect_ns: int = 0
-    """It writes to the store at its start and every so often; 0 = never."""
+    """Interval between writes to the external store, or 0 for no writes."""
 
 
 def program_of(command: tuple[str, ...], dice: Random) -> Program | None:
-    """What `command` will do; None if there is no such program."""
+    """Return the behaviour of `command`, or None if the executable does not exist."""
     name = command[0].rpartition("/")[2]
     if command[0] == MISSING:
         return None

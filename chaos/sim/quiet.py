@@ -1,8 +1,3 @@
-"""The log for people, off while worlds run: what happened is in the trace.
-
-Owns: turning it off and on.  Must not know: who logs.
-"""
-
 from __future__ import annotations
 
 import logging
@@ -14,7 +9,7 @@ import structlog
 
 @contextmanager
 def quiet_log() -> Iterator[None]:
-    """Nothing of ours is logged as critical, so nothing is logged."""
+    """Suppress all log output inside the context. The trace already records what happens."""
     before = structlog.get_config()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     try:

@@ -1,12 +1,3 @@
-"""In which order the loop runs what is ready.
-
-Owns: the three policies.  Must not know: what the handles do, or time.
-
-What is ready waits in a deque, as asyncio's does.  `fifo` is asyncio's own order.  The others choose where several
-handles wait, and reorder *tasks* only: that plain callbacks run in the order of their `call_soon` is documented, that
-tasks wake in any order is not.
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -18,27 +9,26 @@ from chaos.sim.handles import SimHandle
 
 Policy = Literal["fifo", "random", "pct"]
 Choose = Callable[[deque[Any]], SimHandle]
-"""Takes the next handle out of those that wait, which are at least one."""
+"""Removes and returns the next handle from a non-empty ready queue."""
 
 PCT_CHANGES: Final = 12
-"""How often a run of `pct` lowers the priority of the task that would run next."""
+"""Number of priority change points in a `pct` run."""
 PCT_CHOICES: Final = 4_000
-"""About as many choices as a run has: the changes are spread over them."""
+"""Approximate number of scheduling decisions in a run. The change points are spread over this range."""
 PCT_FAIR: Final = 200
-"""Once in so many choices the oldest goes first: strict priorities could starve a task that others wait for
-actively."""
+"""Every this many decisions the oldest handle runs, so that a busy-waiting task cannot starve the others."""
 PLAIN: Final = 0.5
-"""The one priority of plain callbacks, in the middle of the tasks'."""
+"""The priority of all plain callbacks, in the middle of the range for tasks."""
 
 
 class RandomOrder:
-    """Any task, or the oldest plain callback, each as likely as the others that wait."""
+    """Pick a ready handle uniformly at random. If it is a plain callback, run the oldest plain callback instead."""
 
     def __init__(self, dice: Random) -> None:
         self._random = dice.random
 
     def choose(self, ready: deque[Any]) -> SimHandle:
-        """Take the next."""
+        """Remove and return the next handle."""
         place = int(self._random() * len(ready))
         if ready[place].task is None:
             drawn, place = place, 0
@@ -48,10 +38,10 @@ class RandomOrder:
 
 
 class PctOrder:
-    """Strict random priorities with a few changes (probabilistic concurrency testing).
+    """Probabilistic concurrency testing (PCT): strict random priorities with a few change points.
 
-    Every task gets a random priority when it first waits beside others; the lowest runs.  At a few random choices the
-    one that would run is put behind all others.
+    Each task gets a random priority, and the lowest value runs first. At each change point, the task that would run
+    next is moved behind all others.
     """
 
     def __init__(self, dice: Random) -> None:
@@ -62,7 +52,7 @@ class PctOrder:
         self._choices = 0
 
     def choose(self, ready: deque[Any]) -> SimHandle:
-        """Take the next."""
+        """Remove and return the next handle."""
         self._choices += 1
         if self._choices % PCT_FAIR == 0:
             return _taken(ready, 0)
@@ -75,7 +65,7 @@ class PctOrder:
         return _taken(ready, self._first(ready))
 
     def _first(self, ready: deque[Any]) -> int:
-        """Where the one of the lowest priority waits, the oldest of several."""
+        """Return the index of the oldest handle with the lowest priority value."""
         priorities = [self._priority(handle) for handle in ready]
         return priorities.index(min(priorities))
 
@@ -96,8 +86,8 @@ def _taken(ready: deque[Any], place: int) -> SimHandle:
 
 
 def chooser(policy: Policy, dice: Random) -> Choose:
-    """How the next is chosen under that policy; only `fifo` throws no dice."""
+    """Return the selection function for a policy."""
     if policy == "fifo":
         return deque.popleft
-    assert policy in ("random", "pct"), f"there is no policy {policy!r}"
+    assert policy in ("random", "pct"), f"unknown policy {policy!r}"
     return (RandomOrder if policy == "random" else PctOrder)(dice).choose

@@ -1,10 +1,7 @@
-"""The trace of a simulated run: every process's records, in memory, and as files that `skerry trace` reads.
+"""Record the trace of a simulated run in memory, and write or hash it on demand.
 
-Owns: one list of records a life, their opening, their files, and the digest that says whether two runs are the same.
-Must not know: what any event means, or how a run comes about.
-
-Nothing is encoded while a run goes on.  A record belongs to the recording as soon as it was put, so
-a crash takes none with it: what is not there did not happen, and each trace's opening says so (`whole`).
+Records are not encoded during the run, and a crash loses none of them. Each trace header therefore has `whole` set,
+which tells checkers that a missing event did not happen.
 """
 
 from __future__ import annotations
@@ -19,12 +16,12 @@ import msgspec
 from cluster.trace import opening
 
 Record = tuple[int, int, int, int, str, dict[str, Any]]
-"""(i, Unix nanoseconds, Lamport, hybrid clock, kind, fields), as `cluster.trace.Tracer` makes them."""
+"""(sequence number, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
 Life = tuple[str, str]
 
 
 class LifeSink:
-    """Takes the records of one life; satisfies `cluster.trace.Sink`."""
+    """The trace sink of one process incarnation."""
 
     __slots__ = ("lost", "put", "records")
 
@@ -34,7 +31,7 @@ class LifeSink:
         self.lost = 0
 
     def flush(self, timeout_s: float) -> bool:
-        """Nothing waits."""
+        """Return True: nothing is buffered."""
         return True
 
     def close(self, timeout_s: float) -> None:
@@ -42,7 +39,7 @@ class LifeSink:
 
 
 class Recording:
-    """All records of one run, by life, in the order in which the lives began."""
+    """All records of one run, grouped by process incarnation in order of start."""
 
     def __init__(self, meta: dict[str, Any] | None = None) -> None:
         self.meta = meta or {}
@@ -50,37 +47,37 @@ class Recording:
         self._openings: dict[Life, dict[str, Any]] = {}
 
     def sink(self, node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> LifeSink:
-        """Where a new life's records go."""
+        """Create the sink for a new process incarnation."""
         life = (node, incarnation)
-        assert life not in self._lives, "an incarnation is drawn once"
+        assert life not in self._lives, "incarnation ids must be unique"
         sink = self._lives[life] = LifeSink()
         self._openings[life] = opening(node, incarnation, wall_ns, {**meta, **self.meta, "whole": True})
         return sink
 
     @property
     def lives(self) -> dict[Life, list[Record]]:
-        """Every life's records, as `chaos.trace.check.check_records` takes them."""
+        """The records of each (node, incarnation), in the form that the checkers accept."""
         return {life: sink.records for life, sink in self._lives.items()}
 
     @property
     def events(self) -> int:
-        """How many records there are."""
+        """The total number of records."""
         return sum(len(sink.records) for sink in self._lives.values())
 
     def forget(self) -> None:
-        """Drop all records: who held them may stay until the garbage collector comes."""
+        """Free all records without waiting for the garbage collector."""
         for sink in self._lives.values():
             sink.records.clear()
 
     def write(self, directory: Path) -> None:
-        """One file a life, as `chaos.trace.reader` reads them."""
+        """Write one JSON Lines file per incarnation, in the format that `skerry trace` reads."""
         directory.mkdir(parents=True, exist_ok=True)
         for node, incarnation in self._lives:
             with (directory / f"{node}-{incarnation}.jsonl").open("wb") as file:
                 file.writelines(self._lines((node, incarnation)))
 
     def digest(self) -> str:
-        """Of every byte that `write` would write, and of the order of lives."""
+        """Return a SHA-256 hash of the whole trace. Two runs are identical if their digests match."""
         found = hashlib.sha256()
         for node, incarnation in self._lives:
             found.update(f"{node}-{incarnation}\n".encode())

@@ -1,8 +1,3 @@
-"""Why a world stands still: every task and what it waits for.
-
-Owns: the errors that end a run of the loop, and their words.  Must not know: what the tasks are for.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -14,7 +9,7 @@ TASKS_TOLD_MAX: Final = 60
 
 
 class Deadlock(ChaosError):
-    """Nothing is ready and no timer is set, but somebody still waits."""
+    """No callback is ready and no timer is set, but the run has not finished."""
 
     code = "sim-deadlock"
 
@@ -23,7 +18,7 @@ class Deadlock(ChaosError):
 
 
 class Livelock(ChaosError):
-    """Steps go on and on without time passing."""
+    """The loop keeps running callbacks without time advancing."""
 
     code = "sim-livelock"
 
@@ -34,25 +29,27 @@ class Livelock(ChaosError):
 
 
 def waiting_tasks(loop: asyncio.AbstractEventLoop) -> list[str]:
-    """One line for each unfinished task of a living process: its life, its name, where it stands, what it awaits."""
+    """Describe each unfinished task of a live process: its process, name, stack and what it awaits."""
     tasks = [task for task in asyncio.all_tasks(loop) if not _is_dead(task)]
     return [_line(task) for task in sorted(tasks, key=lambda each: getattr(each, "number", 0))]
 
 
 def _is_dead(task: asyncio.Task[Any]) -> bool:
-    life = getattr(task, "life", None)
-    return life is not None and life.dead
+    incarnation = getattr(task, "incarnation", None)
+    return incarnation is not None and incarnation.dead
 
 
 def _line(task: asyncio.Task[Any]) -> str:
-    life = getattr(task, "life", None)
+    incarnation = getattr(task, "incarnation", None)
     frames, awaited = _stack(task.get_coro())
     what = "" if awaited is None else f", awaiting {_named(awaited)}"
-    return f"  {life.name if life else '?'} · {task.get_name()}: {' → '.join(frames) or 'not started'}{what}"
+    return (
+        f"  {incarnation.name if incarnation else '?'} · {task.get_name()}: {' → '.join(frames) or 'not started'}{what}"
+    )
 
 
 def _stack(coroutine: Any) -> tuple[list[str], Any]:
-    """Where a coroutine stands, outermost first, and the object at the end that it waits for."""
+    """Return a coroutine's stack, outermost frame first, and the object it is waiting for."""
     frames: list[str] = []
     while coroutine is not None:
         frame = getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)

@@ -1,8 +1,3 @@
-"""What surrounds a simulated sandboxer besides its kernel: loop, outputs, network, tracer.
-
-Owns: the small parts of `agents.sandboxer.surroundings`.  Must not know: the process they are put together to.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -18,10 +13,10 @@ from cluster.trace import Tracer
 
 
 class Loop:
-    """The sandboxer's loop on the world's; satisfies `surroundings.Loop`.
+    """The sandboxer's event loop interface, on top of the simulated loop.
 
-    Its timers are the kernel's, which go by the machine's clock also when that runs at another rate meanwhile: a lease
-    or a time-out that was counted at the old one would end seconds too early or too late.
+    Its timers follow the machine's clock even if the drift changes after they are set, as kernel timers do. Otherwise a
+    lease or timeout could fire seconds early or late.
     """
 
     def __init__(
@@ -33,28 +28,28 @@ class Loop:
         self._guarded = guarded
         self._calls = calls
         self._timers: dict[int, tuple[int, Callable[[], None], SimHandle]] = {}
-        """By number: when, what, and its present timer."""
+        """(deadline, callback, loop timer) by timer id."""
         self._set = 0
         self._clock.on_rate = self._set_anew
 
     def now_ns(self) -> int:
-        """See `loop.Loop`: time passes within a step, too."""
+        """Return the machine's time, including the time spent in the current step."""
         return self._clock.now_ns() + self._calls.spent_ns
 
     def add_reader(self, fd: int, callback: Callable[[], None]) -> None:
-        """See `loop.Loop`."""
+        """Invoke `callback` whenever `fd` is readable."""
         self._calls.watch(fd, callback)
 
     def remove(self, fd: int) -> None:
-        """See `loop.Loop`."""
+        """Stop watching `fd`."""
         self._calls.unwatch(fd)
 
     def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        """See `loop.Loop`."""
+        """Run `callback` after a delay."""
         self.call_at(self.now_ns() + int(delay_s * 1e9), callback)
 
     def call_at(self, time_ns: int, callback: Callable[[], None]) -> None:
-        """See `loop.Loop`."""
+        """Run `callback` at a time on the machine's clock."""
         self._set += 1
         self._set_timer(self._set, time_ns, callback)
 
@@ -74,7 +69,7 @@ class Loop:
 
 
 class Outputs:
-    """Nobody writes output; satisfies `surroundings.Outputs`.  The directory's name is the group's."""
+    """A stub for workload output, which is not simulated. Each directory is named after its cgroup."""
 
     parent = "/"
 
@@ -82,55 +77,55 @@ class Outputs:
         self._calls = calls
 
     def path(self, name: str) -> str:
-        """See `output.Outputs`."""
+        """Return the output directory of an attempt."""
         return f"/{protocol.OUTPUT_DIRECTORY}/{name}"
 
     def work(self, name: str) -> str:
-        """See `output.Outputs`."""
+        """Return the working directory of an attempt."""
         return self.path(name)
 
     def owners(self) -> dict[str, int]:
-        """See `output.Outputs`."""
+        """Return no directory owners."""
         return {}
 
     def open(self, name: str, user: int) -> tuple[int, int]:
-        """See `output.Outputs`."""
+        """Return dummy descriptors for stdout and stderr."""
         return self._calls.plain(), self._calls.plain()
 
     def watch(self, name: str) -> None:
-        """See `output.Outputs`."""
+        """Do nothing."""
 
     def unwatch(self, name: str) -> None:
-        """See `output.Outputs`."""
+        """Do nothing."""
 
     def discard(self, name: str) -> None:
-        """See `output.Outputs`."""
+        """Do nothing."""
 
     def bound_all(self) -> None:
-        """See `output.Outputs`."""
+        """Do nothing."""
 
 
 class HostNetwork:
-    """Every workload has the machine's network; satisfies `surroundings.Network`."""
+    """A stub for workload networking: every workload uses the host's network."""
 
     helper_pid = 0
 
     def connect(self, name: str, asked: str, ports: tuple[tuple[int, int], ...]) -> Connection:
-        """See `network.Network`."""
+        """Return a connection to the host's network."""
         return Connection(own=False)
 
     def disconnect(self, name: str) -> None:
-        """See `network.Network`."""
+        """Do nothing."""
 
     def adopt(self, name: str, record: dict[str, Any]) -> None:
-        """See `network.Network`."""
+        """Do nothing."""
 
     def clean(self) -> None:
-        """See `network.Network`."""
+        """Do nothing."""
 
 
 class SandboxTracer:
-    """A cluster's tracer with the methods of the sandboxer's; satisfies `surroundings.Tracer`."""
+    """Adapt the cluster's tracer to the sandboxer's tracer interface."""
 
     def __init__(self, tracer: Tracer) -> None:
         self._tracer = tracer
@@ -138,11 +133,11 @@ class SandboxTracer:
         self.emit = tracer.emit
 
     def tick(self) -> tuple[int, int]:
-        """See `trace.Tracer`."""
+        """Advance and return the (Lamport, hybrid) clocks for an outgoing message."""
         _, lamport, hybrid = self._tracer.stamp_send()
         return lamport, hybrid
 
     def observe(self, lamport: Any, hlc: Any) -> None:
-        """See `trace.Tracer`."""
+        """Merge the clocks of a received message."""
         if isinstance(lamport, int) and isinstance(hlc, int):
             self._tracer.observe(lamport, hlc)

@@ -1,9 +1,7 @@
-"""The sandboxer's process in the simulator: production code over a simulated kernel.
+"""Run the production sandboxer on a simulated kernel, event loop and journal.
 
-Owns: putting one together, in the order of `agents.sandboxer.__main__`, and what of it dies with the process.
-Must not know: any rule; those are `agents.sandboxer`'s own modules: core, runtime, launcher, adoption, requests.
-
-What is not simulated: namespaces, networks (every workload has the host's), the output that workloads write.
+Startup follows the same order as the real entry point. Namespaces, workload networking and workload output are not
+simulated.
 """
 
 from __future__ import annotations
@@ -34,7 +32,9 @@ INCARNATION_BYTES: Final = 8
 
 
 class Sandboxer:
-    """One life of a node's sandboxer.  `main` is its process; `ready` is done once it listens."""
+    """One incarnation of a node's sandboxer. `main` is its entry point, and `ready` resolves once it accepts
+    clients.
+    """
 
     def __init__(self, node: str, cluster: str, kernel: Kernel, before: Process | None, dice: Random) -> None:
         self.node = node
@@ -46,21 +46,21 @@ class Sandboxer:
         self._before = before
         self._dice = dice
         self._busy: deque[Callable[[], None]] = deque()
-        """What comes while a step still takes its time, in order."""
+        """Callbacks queued while the current step is still consuming virtual time."""
         self._clients: dict[int, End] = {}
         self._next_client = 1
         self._context: Context
-        self._life: Life
+        self._incarnation: Life
         self._calls: Syscalls | None = None
         self._desk: Desk
         self._tracer: SandboxTracer
         self._ended = False
 
-    # -- its process ------------------------------------------------------------------------------
+    # -- process lifecycle ----------------------------------------------------------------------
 
     async def main(self, host: ProcessHost) -> None:
-        """Run until it is told to end."""
-        self._context, self._life = copy_context(), host.life
+        """Run until asked to shut down."""
+        self._context, self._incarnation = copy_context(), host.incarnation
         await asyncio.sleep(self._dice.uniform(*START_S))
         await self._former_child()
         try:
@@ -71,7 +71,7 @@ class Sandboxer:
         await self._finished
 
     async def _former_child(self) -> None:
-        """Wait for the journal's child of the sandboxer before; its lock is on the file until then."""
+        """Wait for the previous sandboxer's journal writer to exit and release its file lock."""
         if self._before is not None:
             await asyncio.wait({self._before.exited}, timeout=LOCK_WAIT_S)
             if not self._before.exited.done():
@@ -85,7 +85,7 @@ class Sandboxer:
         self._tracer = SandboxTracer(tracer)
         calls = self._calls = Syscalls(kernel, self._defer, tracer, host.machine.world.stream)
         kernel.groups.holder = calls
-        self._life.sockets[self] = None
+        self._incarnation.sockets[self] = None
         disk = host.disk(DIRECTORY)
         recall = adoption.recover(kernel.groups, read_journal(disk).records, calls)
         rewrite_journal(disk, recall.records)
@@ -143,15 +143,15 @@ class Sandboxer:
         if not self._finished.done():
             self._finished.set_result(None)
 
-    def died(self) -> None:
-        """The life ended, the machine goes on (an entry of `Life.sockets`)."""
+    def on_process_exit(self) -> None:
+        """Release the dead sandboxer's descriptors and let its journal writer finish."""
         if self._calls is not None:
             self._calls.die()
         if self.journal is not None:
             self.journal.close()
 
-    def went_dark(self) -> None:
-        """The machine lost power."""
+    def on_power_loss(self) -> None:
+        """Do nothing: the kernel and the journal writer are gone too."""
 
     # -- clients ----------------------------------------------------------------------------------
 
@@ -188,33 +188,33 @@ class Sandboxer:
             message["lc"], message["hlc"] = self._tracer.tick()
             end.send(message)
 
-    # -- dying in the middle ----------------------------------------------------------------------
+    # -- steps and crash points -----------------------------------------------------------------
 
     def die_at(self, step: str) -> None:
-        """Be killed in the middle of the next `syscalls.STEPS` of that name."""
-        assert self._calls is not None, "it runs"
+        """Crash at the next crash point with this name."""
+        assert self._calls is not None, "the sandboxer is not running"
         self._calls.die_at(step, self.process.crash)
 
     def _defer(self, callback: Callable[[], None]) -> None:
         self.process.host.world.loop.call_soon(self._guarded, callback, context=self._context)
 
     def _guarded(self, callback: Callable[[], None]) -> None:
-        """Every step of this process begins here, once the one before has taken its time."""
+        """Run a callback once the previous step has finished. Every step of the sandboxer goes through here."""
         self._busy.append(callback)
         if len(self._busy) == 1:
             self._steps()
 
     def _steps(self) -> None:
-        """Take the steps that wait, until one takes time; where the process dies, the rest is not taken."""
+        """Run queued steps until one consumes virtual time or the process dies."""
         calls = self._calls
-        assert calls is not None, "steps come after the beginning"
-        while self._busy and not self._life.dead:
+        assert calls is not None, "the sandboxer has not started"
+        while self._busy and not self._incarnation.dead:
             try:
                 self._busy[0]()
             except Died:
                 return
             except Exception:
-                self.process.crash()  # what its loop does not catch ends a real one, too
+                self.process.crash()  # an uncaught exception also kills a real sandboxer
                 raise
             spent_ns, calls.spent_ns = calls.spent_ns, 0
             if spent_ns:

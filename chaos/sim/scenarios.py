@@ -1,9 +1,7 @@
-"""Scenario files in the simulator: the same files, the same order of a run, the same verdict as on live processes.
+"""The simulator backend for scenario files (``skerry chaos run --backend sim``).
 
-Owns: the simulated backend of `chaos.scenario`: calls, links as routes, processes, the trace of a run.
-Must not know: the order of a run (`chaos.scenario.runner`), or what a scenario expects.
-
-A link a→b is the connections that a dials to b, as it is the proxy ``a~b`` of a live cluster (`chaos.links`).
+It uses the same runner and verdict as the live backend. The link a→b means the connections that a opens to b, matching
+the proxy ``a~b`` of a live cluster.
 """
 
 from __future__ import annotations
@@ -42,22 +40,22 @@ from cluster.settings import AgentSection, LeaseSection, RaftSection
 
 CLIENT: Final = "client"
 Toxic = tuple[str, dict[str, float]]
-"""Its type and attributes, as the proxy of a live cluster has them."""
+"""The type and attributes of the equivalent Toxiproxy toxic."""
 SETTLE_S: Final = 1.0
-"""After the run: what was on its way arrives, as it does before a live trace is read."""
+"""Extra time after the run for in-flight messages to arrive."""
 
 
 def run_scenario(
     scenario: Scenario, *, seed: int | None = None, out: Path, transport: Transport = "direct", say: Say = silent
 ) -> RunResult:
-    """Run one scenario in a world of its own and judge it.
+    """Run one scenario in a new simulation and check its trace.
 
     Args:
-        scenario: checked.
-        seed: of every choice; None = the scenario's own.
-        out: its trace is written here.
-        transport: of the simulated network.
-        say: told about progress, a line at a time.
+        scenario: A validated scenario.
+        seed: Overrides the scenario's own seed.
+        out: The directory for the trace.
+        transport: The simulated transport.
+        say: Called with each line of progress.
     """
     chosen = scenario.seed if seed is None else seed
     profile = scenario_profile(scenario, chosen, transport)
@@ -73,7 +71,7 @@ def run_scenario(
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
                 backend = Backend("sim", api, SimLinks(cluster, tracer), SimProcesses(cluster), tracer)
-                dice = Random(f"scenario:{chosen}")  # noqa: S311  repeatable on purpose
+                dice = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
                 run = Run(scenario, backend, f"c{tracer.incarnation}", dice, say)
                 runs.append(run)
                 cluster.start()
@@ -91,7 +89,7 @@ def run_scenario(
 
 
 def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Profile:
-    """A cluster of the scenario's size with the settings that production has by default, and nothing wrong with it."""
+    """Return a healthy cluster profile of the scenario's size, with production's default settings."""
     raft, lease, agent = RaftSection(), LeaseSection(), AgentSection()
     shape = scenario.cluster
     calm = ClockShape(0, 0)
@@ -108,12 +106,12 @@ def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Pro
             read_lease_ms=raft.read_lease_ms,
             election_timeout_ms=raft.election_timeout_ms,
             snapshot_entries=raft.snapshot_entries,
-            keep_tail_entries=raft.keep_tail_entries,
+            snapshot_catchup_entries=raft.snapshot_catchup_entries,
             segment_bytes=1 << 20,
             snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
             max_inflight_messages=raft.max_inflight_messages,
         ),
-        lease=LeaseShape(lease.duration_ms, lease.drift_ppm, lease.delta_ms, agent.heartbeat_ms),
+        lease=LeaseShape(lease.duration_ms, lease.drift_ppm, lease.fence_margin_ms, agent.heartbeat_ms),
         latency_us=Spread(100, 400),
         loss_permille=0,
         safety_ms=0,
@@ -121,9 +119,9 @@ def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Pro
 
 
 class SimLinks:
-    """The directed links as routes; satisfies `chaos.scenario.backend.Links`.
+    """Cut and delay simulated links for the scenario runner.
 
-    Every cut and delay tells its `fault` and `heal` a link, with what had come through, as the proxy's toxics do.
+    Emits the same `fault` and `heal` events and traffic counters as the proxy does.
     """
 
     def __init__(self, cluster: SimCluster, trace: Emitter) -> None:
@@ -134,23 +132,23 @@ class SimLinks:
             [(a, b) for a in replicas for b in replicas if a != b] + [(a, b) for a in agents for b in replicas]
         )
         self._told: dict[str, tuple[Toxic, dict[Pair, int]]] = {}
-        """Fault → what it is, and link → segments that had come through when it began."""
+        """For each active fault, its toxic and each link's segment count when it began."""
 
     async def matrix(self) -> Matrix:
-        """The links there are."""
+        """Return the cluster's links."""
         return self._matrix
 
     async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
-        """Nothing passes on these links until `heal`."""
+        """Block all traffic on these links until `heal`."""
         self._impair(fault, pairs, CUT, ("timeout", {"timeout": 0, "toxicity": 1.0}))
 
     async def delay(self, fault: str, pairs: Sequence[Pair], *, latency_ms: int, jitter_ms: int) -> None:
-        """Messages on these links arrive late until `heal`."""
+        """Delay messages on these links until `heal`."""
         toxic = "latency", {"latency": latency_ms, "jitter": jitter_ms, "toxicity": 1.0}
         self._impair(fault, pairs, Impairment(delay_ns=latency_ms * MS, jitter_ns=jitter_ms * MS), toxic)
 
     async def heal(self, fault: str) -> None:
-        """Remove what `fault` put into force."""
+        """Remove the impairments of `fault`."""
         if fault in self._told:
             toxic, links = self._told.pop(fault)
             for pair, before in links.items():
@@ -160,7 +158,7 @@ class SimLinks:
 
     def _impair(self, fault: str, pairs: Sequence[Pair], impairment: Impairment, toxic: Toxic) -> None:
         if not pairs:
-            raise SelectorUnresolved(f"fault {fault} touches no link", hint="name two different groups of nodes")
+            raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         self._network.impair(fault, pairs, impairment, routes=True)
         links = {pair: self._network.route(*pair).arrived for pair in pairs}
         self._told[fault] = toxic, links
@@ -176,13 +174,13 @@ class SimLinks:
 
 
 class SimProcesses:
-    """Control of the replicas' and agents' processes; satisfies `chaos.scenario.backend.Processes`."""
+    """Kill, start, pause and resume simulated replicas and agents for the scenario runner."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
 
     async def kill(self, name: str) -> None:
-        """SIGKILL."""
+        """Send SIGKILL."""
         self._cluster.crash(name)
 
     async def start(self, name: str) -> None:
@@ -190,19 +188,19 @@ class SimProcesses:
         self._cluster.boot(name)
 
     async def pause(self, name: str) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP."""
         process = self._cluster.process(name)
         if process is not None:
             process.stop()
 
     async def resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         process = self._cluster.process(name)
         if process is not None:
             process.go_on()
 
     async def pids(self) -> dict[str, int]:
-        """Process name → 1, of those that run."""
+        """Return the running processes by name, each with the placeholder PID 1."""
         names = (*self._cluster.replicas, *self._cluster.agents)
         found: dict[str, Any] = {name: self._cluster.process(name) for name in names}
         return {name: 1 for name, process in found.items() if process is not None and process.alive}

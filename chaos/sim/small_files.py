@@ -1,15 +1,10 @@
-"""Whole small files on a simulated disk.
-
-Owns: reading and replacing one.  Must not know: what is in it.
-"""
-
 from __future__ import annotations
 
 from raft.protocols import Disk
 
 
 def read_file(disk: Disk, name: str) -> bytes | None:
-    """Its contents; None if there is none."""
+    """Return a file's contents, or None if it does not exist."""
     try:
         file = disk.open(name)
     except FileNotFoundError:
@@ -20,7 +15,7 @@ def read_file(disk: Disk, name: str) -> bytes | None:
 
 
 def replace_file(disk: Disk, name: str, data: bytes) -> None:
-    """Replace it whole and durably: a crash leaves the old or the new one."""
+    """Replace a file atomically and durably."""
     aside = f"{name}.new"
     if aside in disk.names():
         disk.remove(aside)
@@ -33,7 +28,7 @@ def replace_file(disk: Disk, name: str, data: bytes) -> None:
 
 
 class DiskHome:
-    """An agent's directory on a simulated disk; satisfies `agents.home_files.HomeFiles`."""
+    """An agent's data directory on a simulated disk."""
 
     NAME = "agent.json"
 
@@ -42,17 +37,17 @@ class DiskHome:
         disk.lock()
 
     def location(self) -> str:
-        """See `HomeFiles.location`."""
+        """Return the identity of the directory."""
         return self._disk.inode()
 
     def read(self) -> bytes | None:
-        """See `HomeFiles.read`."""
+        """Return the agent's saved state, if any."""
         return read_file(self._disk, self.NAME)
 
     def replace(self, data: bytes) -> None:
-        """See `HomeFiles.replace`."""
+        """Replace the agent's saved state."""
         replace_file(self._disk, self.NAME, data)
 
     def close(self) -> None:
-        """See `HomeFiles.close`."""
+        """Release the directory's lock."""
         self._disk.close()

@@ -1,9 +1,3 @@
-"""asyncio's calls for connections on the simulated network: names, servers, connecting.
-
-Owns: the loop with `create_connection`, `create_server` and `sock_connect`, which aiohttp's connector uses.
-Must not know: how a stream works (`streams`), links or faults.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -33,7 +27,7 @@ class SimServer(asyncio.AbstractServer):
         return self._sockets if self._listener.open else ()
 
     def close(self) -> None:
-        """Stop listening; connections go on."""
+        """Stop listening. Existing connections stay open."""
         self._listener.close()
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
@@ -45,26 +39,26 @@ class SimServer(asyncio.AbstractServer):
         return self._listener.open
 
     async def start_serving(self) -> None:
-        """It does already."""
+        """Do nothing: the server is already listening."""
 
     async def serve_forever(self) -> None:
-        """Wait for ever."""
+        """Wait forever."""
         await asyncio.get_running_loop().create_future()
 
     async def wait_closed(self) -> None:
-        """Nothing takes time."""
+        """Return at once."""
 
 
 class NetLoop(SimLoop):
-    """The loop with asyncio's calls for connections."""
+    """The simulated loop, extended with asyncio's methods for name resolution, connecting and listening."""
 
     network: Network
 
     async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> list[Any]:
-        """The address of a machine.
+        """Resolve a machine's name.
 
         Raises:
-            socket.gaierror: nobody has that name.
+            socket.gaierror: No machine has that name.
         """
         try:
             found = self.network.find(host or "")
@@ -73,7 +67,7 @@ class NetLoop(SimLoop):
         return [(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (found.address, int(port or 0)))]
 
     async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> tuple[str, str]:
-        """The address itself."""
+        """Return the numeric address and port."""
         return str(sockaddr[0]), str(sockaddr[1])
 
     async def sock_connect(self, sock: Any, address: Any) -> None:
@@ -101,24 +95,24 @@ class NetLoop(SimLoop):
         protocol.connection_made(end)
         end.resume_reading()
         if end.gone:
-            end.take_reset(ConnectionResetError(104, "Connection reset by peer"))
+            end.on_reset(ConnectionResetError(104, "Connection reset by peer"))
         return end, protocol
 
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: Any = None, port: Any = None, **options: Any
     ) -> SimServer:
-        """Listen on a port of the machine that asks."""
+        """Listen on a port of the calling process's machine."""
         assert not options.get("ssl"), "no TLS in the simulator"
         assert LIFE.get().host is not None, "spawn a process on a machine to listen"
 
-        def accept(net: Network, life: Life, context: Context) -> StreamEnd:
-            return StreamEnd(net, life, context, protocol_factory)
+        def accept(net: Network, incarnation: Life, context: Context) -> StreamEnd:
+            return StreamEnd(net, incarnation, context, protocol_factory)
 
         return SimServer(self.network.listen(int(port or 0), accept))
 
 
-def _without_protocol(net: Network, life: Life, context: Context) -> StreamEnd:
-    """The dialling end holds everything back until there is a protocol."""
-    end = StreamEnd(net, life, context)
+def _without_protocol(net: Network, incarnation: Life, context: Context) -> StreamEnd:
+    """Create a client endpoint that buffers incoming data until it has a protocol."""
+    end = StreamEnd(net, incarnation, context)
     end.pause_reading()
     return end

@@ -1,8 +1,4 @@
-"""TCP-like connections for unmodified asyncio protocols: asyncio's transport interface over a pair of pipes.
-
-Owns: one end of a stream: reading paused, writing paused, half closed, reset.
-Must not know: what the protocols say to each other, who connects them (`sockets`), links or faults.
-"""
+"""asyncio transports, sockets and servers on the simulated network, so that aiohttp runs unmodified."""
 
 from __future__ import annotations
 
@@ -18,12 +14,12 @@ from chaos.sim.net import Network
 from chaos.sim.pipes import DATA, FIN, RESET
 
 KERNEL_BUFFER_BYTES: Final = 256 << 10
-"""What the two machines' buffers take before the writer notices that nobody reads."""
+"""Combined size of the send and receive buffers. Back-pressure starts beyond it."""
 ASYNCIO_HIGH_BYTES: Final = 64 << 10
 
 
 class SimSocket:
-    """What asks for a socket gets this: addresses, and options of which one does something."""
+    """A stand-in for a socket object. It holds addresses and supports only the SO_LINGER option."""
 
     __slots__ = ("end", "family", "local", "of", "proto", "remote", "type")
 
@@ -35,18 +31,18 @@ class SimSocket:
         self.remote: tuple[str, int] | None = None
         self.end: StreamEnd | None = None
         self.of: StreamEnd | None = None
-        """The stream that was asked for it."""
+        """The transport that this socket belongs to."""
 
     def setblocking(self, flag: bool) -> None:
-        """Nothing here blocks."""
+        """Do nothing: simulated sockets never block."""
 
     def setsockopt(self, level: int, name: int, value: Any) -> None:
-        """Of the options only SO_LINGER is one: whoever sets it wants no patience."""
+        """Treat SO_LINGER as a zero linger time, and ignore all other options."""
         if (level, name) == (socket.SOL_SOCKET, socket.SO_LINGER) and self.of is not None:
             self.of.lingers = False
 
     def getsockopt(self, *option: Any) -> int:
-        """There are no options."""
+        """Return 0 for every option."""
         return 0
 
     def bind(self, address: Any) -> None:
@@ -54,17 +50,17 @@ class SimSocket:
         self.local = address
 
     def getsockname(self) -> tuple[str, int]:
-        """Our address."""
+        """Return the local address."""
         return self.local
 
     def getpeername(self) -> tuple[str, int]:
-        """The other's address."""
+        """Return the peer's address."""
         if self.remote is None:
             raise OSError(107, "not connected")
         return self.remote
 
     def fileno(self) -> int:
-        """No descriptor stands behind it."""
+        """Return -1: there is no real descriptor."""
         return -1
 
     def close(self) -> None:
@@ -75,20 +71,22 @@ class SimSocket:
 
 
 class StreamEnd(EndBase, asyncio.Transport):
-    """One end of a stream."""
+    """An asyncio transport for one end of a simulated TCP connection."""
 
-    def __init__(self, net: Network, life: Life, context: Context, factory: Callable[[], Any] | None = None) -> None:
+    def __init__(
+        self, net: Network, incarnation: Life, context: Context, factory: Callable[[], Any] | None = None
+    ) -> None:
         super().__init__()
         self.net = net
-        self.life = life
-        self.host = life.host
+        self.incarnation = incarnation
+        self.host = incarnation.host
         self.context = context
         self.protocol: Any = _NOBODY
         self._factory = factory
-        """Makes the accepting end's protocol when the connection stands."""
+        """Creates the server-side protocol once the connection is established."""
         self.gone = self.fin_sent = self.fin_received = False
         self.lingers = True
-        """Whether what was written before the end is still sent."""
+        """Whether pending data is still sent after a close."""
         self.backlog = []
         self._inbox: list[tuple[int, Any]] = []
         self._reading_paused = False
@@ -101,7 +99,7 @@ class StreamEnd(EndBase, asyncio.Transport):
     # -- asyncio's transport -------------------------------------------------------------------
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """``peername``, ``sockname``, ``socket``."""
+        """Return ``peername``, ``sockname`` or ``socket``."""
         if name == "peername":
             return self.remote
         if name == "sockname":
@@ -113,50 +111,50 @@ class StreamEnd(EndBase, asyncio.Transport):
         return default
 
     def is_closing(self) -> bool:
-        """Whether it is closed or closing; everything is when the world has ended."""
+        """Return whether the transport is closed or the simulation has ended."""
         return self.gone or self.net.over
 
     def set_protocol(self, protocol: Any) -> None:
-        """Hand what arrives to another protocol."""
+        """Replace the protocol."""
         self.protocol = protocol
 
     def get_protocol(self) -> Any:
-        """Who gets what arrives."""
+        """Return the protocol."""
         return self.protocol
 
     def is_reading(self) -> bool:
-        """Whether data is being handed over."""
+        """Return whether data is being delivered to the protocol."""
         return not self._reading_paused and not self.gone
 
     def pause_reading(self) -> None:
-        """Hold data back."""
+        """Buffer incoming data."""
         self._reading_paused = True
 
     def resume_reading(self) -> None:
-        """Hand data over again."""
+        """Resume delivering data."""
         if self._reading_paused:
             self._reading_paused = False
             if self._inbox:
                 self.net.loop.call_soon(self._pump, context=self.context)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """When the protocol is told to stop writing, beyond what the machines' buffers take."""
+        """Set the flow control thresholds, in addition to the kernel buffers."""
         if high is None:
             high = ASYNCIO_HIGH_BYTES if low is None else 4 * low
         self._limit = KERNEL_BUFFER_BYTES + high
         self._low = KERNEL_BUFFER_BYTES + (high // 4 if low is None else low)
 
     def get_write_buffer_size(self) -> int:
-        """Bytes beyond what the machines' buffers take."""
+        """Return the number of unread bytes beyond the kernel buffers."""
         return max(0, self._unconsumed - KERNEL_BUFFER_BYTES)
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
-        """(low, high)."""
+        """Return the (low, high) flow control thresholds."""
         return self._low - KERNEL_BUFFER_BYTES, self._limit - KERNEL_BUFFER_BYTES
 
     def write(self, data: Any) -> None:
-        """Send; what is written at one moment travels together."""
-        if self.gone or self.fin_sent or not data or self.life.dead:
+        """Send data. Writes at the same virtual time share one segment."""
+        if self.gone or self.fin_sent or not data or self.incarnation.dead:
             return
         now = self.net.loop.now
         if self._tail_ns == now:
@@ -170,22 +168,22 @@ class StreamEnd(EndBase, asyncio.Transport):
             self.protocol.pause_writing()
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Send all."""
+        """Send several buffers."""
         self.write(b"".join(list_of_data))
 
     def can_write_eof(self) -> bool:
-        """It can end one direction."""
+        """Return True: half-close is supported."""
         return True
 
     def write_eof(self) -> None:
-        """End our direction."""
-        if not (self.gone or self.fin_sent or self.life.dead):
+        """Half-close the connection."""
+        if not (self.gone or self.fin_sent or self.incarnation.dead):
             self.fin_sent = True
             self.out.send(FIN, None)
 
     def close(self) -> None:
-        """End it after what was written; a reset if something was not read, as kernels do."""
-        if self.gone or self.life.dead:
+        """Close after sending pending data. Like a real kernel, send a reset if there is unread data."""
+        if self.gone or self.incarnation.dead:
             return
         self.gone = True
         if not self.lingers:
@@ -199,42 +197,42 @@ class StreamEnd(EndBase, asyncio.Transport):
         self._lose(None)
 
     def abort(self) -> None:
-        """Break it now."""
-        if self.gone or self.life.dead:
+        """Reset the connection."""
+        if self.gone or self.incarnation.dead:
             return
         self.gone = True
         if self.lingers:
             self.out.send(RESET, None)
         else:
             self.out.reset()
-        self.life.sockets.pop(self, None)
+        self.incarnation.sockets.pop(self, None)
         self._lose(None)
 
-    # -- EndBase ---------------------------------------------------------------------------------
+    # -- Endpoint -------------------------------------------------------------------------------
 
     def deliver(self, kind: int, data: Any) -> None:
-        """Take what arrived, in order."""
+        """Pass a segment to the protocol, or buffer it while reading is paused."""
         if self._reading_paused or self._inbox:
             self._inbox.append((kind, data))
         else:
             self._take(kind, data)
 
-    def take_reset(self, error: OSError) -> None:
-        """The connection is broken."""
+    def on_reset(self, error: OSError) -> None:
+        """Report the broken connection to the protocol."""
         self._lose(error)
 
     def unread(self) -> bool:
-        """Whether data waits for a protocol that reads no further."""
+        """Return whether data is buffered because reading is paused."""
         return bool(self._inbox)
 
     def consumed(self, count: int) -> None:
-        """The other end took `count` bytes."""
+        """Record that the peer read `count` bytes, and resume writing if possible."""
         self._unconsumed -= count
         if self._writing_paused and self._unconsumed <= self._low and not self.gone:
             self._writing_paused = False
             self.net.loop.call_soon(self._resume_writing, context=self.context)
 
-    # -- the inside ---------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _pump(self) -> None:
         while self._inbox and not self._reading_paused and not self.gone:
@@ -253,12 +251,12 @@ class StreamEnd(EndBase, asyncio.Transport):
                 self.protocol = self._made()
                 self.protocol.connection_made(self)
         except Exception as error:
-            message = "fatal error: protocol failed in taking data"
+            message = "fatal error: the protocol failed to handle incoming data"
             self.net.loop.call_exception_handler({"message": message, "exception": error, "transport": self})
             self.abort()
 
     def _made(self) -> Any:
-        assert self._factory is not None, "only accepting ends are opened from afar"
+        assert self._factory is not None, "only server endpoints receive OPEN"
         return self._factory()
 
     def _resume_writing(self) -> None:
@@ -266,10 +264,10 @@ class StreamEnd(EndBase, asyncio.Transport):
             self.protocol.resume_writing()
 
     def _lose(self, error: Exception | None) -> None:
-        """Tell the protocol of the end, after everything that is ready now.
+        """Call `connection_lost` one nanosecond from now, after all ready callbacks.
 
-        In asyncio's own order what a protocol started when the connection was made runs before it hears of the end, and
-        aiohttp's server relies on that; the other orders must not take it away.
+        aiohttp's server relies on tasks started in `connection_made` running first. The delay preserves that under
+        every scheduling policy.
         """
         loop = self.net.loop
         loop.at(loop.now + 1, self._lost, error, context=self.context)
@@ -281,7 +279,7 @@ class StreamEnd(EndBase, asyncio.Transport):
 
 
 class _Nobody(asyncio.Protocol):
-    """Takes what comes after the end."""
+    """A protocol that ignores events after the connection is lost."""
 
 
 _NOBODY: Final = _Nobody()

@@ -1,11 +1,7 @@
-"""One simulated process's dealings with its machine's kernel: descriptors, and forking workloads.
+"""The sandboxer's system calls on the simulated kernel: descriptors, pidfds and spawning workloads.
 
-Owns: the calls, and the steps at which the process can be made to die.  Numbers are `chaos.sim.descriptors`.
-Must not know: what the process decides; it is the sandboxer's `surroundings.Kernel` and `surroundings.Spawner`.
-
-A descriptor is a number; it dies with the process.  Whoever watches one is called back while there is something
-to read, as by epoll.  `die_at` ends the process in the middle of what it does, at one of `STEPS`: no simulated fault
-that comes between two callbacks can.
+Watched descriptors are level-triggered, like epoll. `die_at` crashes the sandboxer inside a system call, at one of
+`CRASH_POINTS`. Ordinary faults cannot do that, because they only occur between callbacks.
 """
 
 from __future__ import annotations
@@ -26,22 +22,23 @@ from chaos.sim.programs import program_of
 EXEC_NS_MAX: Final = 3 * MS_NS
 GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED = "group-made", "forked", "recorded", "let-go", "waited"
 STEPS: Final = (GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED)
-"""Where a sandboxer can die: before its fork, after it, with the process ids on the group, after the exec was
-allowed, and between reaping a workload and writing down how it ended."""
+"""Where a sandboxer can be crashed: before the fork, after the fork, after recording the PIDs on the cgroup, after
+allowing the exec, and between reaping a workload and journaling its exit status.
+"""
 
 
 class Died(BaseException):
-    """The process ends here; only whoever simulates it catches this."""
+    """Unwinds the sandboxer's stack at a crash point. Only the simulator catches it."""
 
 
 class Syscalls:
-    """One life of one process.
+    """The system calls of one sandboxer incarnation.
 
     Args:
-        kernel: of its machine, as it was booted last.
-        defer: run a callback of this process in a later step, unless it died.
-        tracer: of this process; keeps the order of what the kernel tells and what it concludes.
-        dice: what its workloads do, by allocation and epoch; the same however the run goes.
+        kernel: The kernel of the current boot.
+        defer: Schedules a callback in this process.
+        tracer: This process's tracer, whose logical clocks are kept in step with the kernel's.
+        rng: Returns the RNG for a workload, keyed by allocation and epoch so that faults do not change its behaviour.
     """
 
     def __init__(self, kernel: Kernel, defer: Callable[[Callback], None], tracer: Emits, dice: Callable[[str], Random]):
@@ -54,17 +51,19 @@ class Syscalls:
         self._on_death: Callback = _nothing
         self.dead = False
         self.spent_ns = 0
-        """What the present step of the process has taken so far: forking takes time, and others wait meanwhile."""
+        """Virtual time consumed by the current step. Forking takes time and blocks the sandboxer."""
 
     # -- the process itself -----------------------------------------------------------------------
 
     def die_at(self, step: str, then: Callback) -> None:
-        """Die at the next such step; `then` is told, once."""
-        assert step in STEPS, f"no step {step!r}"
+        """Crash at the next crash point with this name, and call `then`."""
+        assert step in STEPS, f"unknown crash point {step!r}"
         self._die_at, self._on_death = step, then
 
     def die(self) -> None:
-        """The process is gone: its descriptors, its unfinished children, its claim on the others."""
+        """Clean up after the process: close its descriptors, end children that have not exec'd and orphan the
+        others.
+        """
         if self.dead:
             return
         self.dead = True
@@ -74,105 +73,105 @@ class Syscalls:
         self._kernel.orphan(self)
 
     def watch(self, fd: int, callback: Callback) -> None:
-        """Call back while `fd` is readable."""
+        """Invoke `callback` for as long as `fd` is readable."""
         self._open.watch(fd, callback)
 
     def unwatch(self, fd: int) -> None:
-        """Stop that."""
+        """Stop watching `fd`."""
         self._open.unwatch(fd)
 
-    def hear(self) -> None:
-        """What the kernel told before comes before what is concluded from it."""
+    def sync_from_kernel(self) -> None:
+        """Order the kernel's past trace events before this process's future ones."""
         self._tracer.observe(*self._kernel.tracer.clocks())
 
-    def tell(self) -> None:
-        """What this process told before comes before what the kernel does for it."""
+    def sync_to_kernel(self) -> None:
+        """Order this process's past trace events before the kernel's future ones."""
         self._kernel.tracer.observe(*self._tracer.clocks())
 
-    # -- surroundings.Kernel --------------------------------------------------------------------------
+    # -- the sandboxer's kernel interface -------------------------------------------------------
 
     def boot_id(self) -> str:
-        """See `kernel.Linux`."""
+        """Return the identifier of the current boot."""
         return self._kernel.boot_id
 
     def wall_ms(self) -> int:
-        """See `kernel.Linux`."""
+        """Return the machine's Unix time in milliseconds."""
         return self._kernel.timers.wall_ns() // MS_NS
 
     def stat(self, pid: int) -> ProcessStat | None:
-        """See `kernel.Linux`."""
+        """Return the equivalent of /proc/PID/stat."""
         return self._kernel.stat(pid)
 
     def open_process(self, pid: int) -> int:
-        """See `kernel.Linux`."""
+        """Open a pidfd. Raises ProcessLookupError."""
         process = self._kernel.find(pid)
         if process is None:
             raise ProcessLookupError(3, "no such process")
         return self._pidfd(process)
 
     def signal(self, pidfd: int, number: int) -> bool:
-        """See `kernel.Linux`."""
+        """Signal a process. Return False if it was already reaped."""
         process = self._open.process(pidfd)
-        self.tell()
+        self.sync_to_kernel()
         return self._kernel.signal(process, number)
 
     def wait(self, pidfd: int) -> Status | None:
-        """See `kernel.Linux`."""
+        """Reap a child and return its status, or None if it is still running."""
         process = self._open.process(pidfd)
         if process.parent is not self:
             raise ChildProcessError(10, "not a child")
         if process.alive:
             return None
         self._kernel.reap(process)
-        self.hear()
+        self.sync_from_kernel()
         if process.workload is not None:
             self._step(WAITED)
         number = process.status & 0x7F
         return Status(None, number) if number else Status(process.status >> 8, None)
 
     def told(self, pidfd: int) -> int | None:
-        """See `kernel.Linux`."""
+        """Return the wait status of a reaped process, if the kernel supports PIDFD_INFO_EXIT."""
         process = self._open.process(pidfd)
-        self.hear()
-        return process.status if process.reaped and self._kernel.traits.tells_exits else None
+        self.sync_from_kernel()
+        return process.status if process.reaped and self._kernel.traits.pidfd_exit_info else None
 
     def sees_zombies(self) -> bool:
-        """See `kernel.Linux`."""
+        """Return True: a zombie's exit status is readable."""
         return True
 
     def read(self, fd: int, size: int) -> bytes:
-        """See `kernel.Linux`."""
+        """Read from a pipe without blocking."""
         descriptor = self._open.of(fd)
         if not descriptor.said and not descriptor.ended:
             raise BlockingIOError(11, "nothing to read")
         data = bytes(descriptor.said[:size])
         del descriptor.said[:size]
         descriptor.pending = bool(descriptor.said) or descriptor.ended
-        self.hear()
+        self.sync_from_kernel()
         return data
 
     def take_event(self, fd: int) -> None:
-        """See `kernel.Linux`."""
+        """Clear a pending event."""
         self._open.of(fd).pending = False
 
     def close(self, fd: int) -> None:
-        """See `kernel.Linux`."""
+        """Close a descriptor."""
         self._open.close(fd)
 
     def children(self) -> list[int]:
-        """See `kernel.Linux`."""
+        """Return the PIDs of this process's children."""
         return [process.pid for process in self._kernel.children(self)]
 
     def reap(self, pid: int) -> None:
-        """See `kernel.Linux`."""
+        """Reap a child if it is a zombie."""
         process = self._kernel.find(pid)
         if process is not None and process.parent is self and not process.alive:
             self._kernel.reap(process)
 
-    # -- surroundings.Spawner -------------------------------------------------------------------------
+    # -- the sandboxer's spawner interface ------------------------------------------------------
 
     def spawn(self, plan: Plan) -> SimChild:
-        """See `process.Spawner`: an init and, in its group, a main process that waits to be let through."""
+        """Fork an init process and a main process that waits for permission to exec."""
         self._step(GROUP_MADE)
         self.spent_ns += self._kernel.fork_ns()
         init = self._kernel.fork("skerry-init", self, dies_with=self if plan.die_with_parent else None)
@@ -190,7 +189,7 @@ class Syscalls:
         return child
 
     def let_go(self, child: SimChild) -> None:
-        """Have the program run, a moment from now."""
+        """Allow the child to exec its program after a short random delay."""
         self._step(RECORDED)
         self._waiting.pop(child.pid, None)
         env = child.plan.env
@@ -202,7 +201,7 @@ class Syscalls:
         def execute() -> None:
             if not child.main.alive:
                 return
-            self.tell()
+            self.sync_to_kernel()
             if program is None:
                 self._open.say(child.report, EXEC_MARK + json.dumps({"why": "executing it: No such file"}).encode())
                 self._kernel.end(child.main, FAILED_STATUS << 8, "exit")
@@ -217,7 +216,7 @@ class Syscalls:
         self._step(LET_GO)
 
     def abandon(self, child: SimChild) -> None:
-        """Never let it run."""
+        """Kill and reap a child that has not exec'd."""
         self._waiting.pop(child.pid, None)
         for process in (child.main, child.init):
             self._kernel.end(process, 9, "kill")
@@ -225,10 +224,10 @@ class Syscalls:
         for fd in (child.report, child.pidfd, child.init_pidfd):
             self.close(fd)
 
-    # -- for backends and outputs ---------------------------------------------------------------------
+    # -- used by the cgroup backend and output stub ---------------------------------------------
 
     def watch_oom(self, name: str) -> int:
-        """See `Backend.watch_oom`."""
+        """Return a descriptor that becomes readable on an OOM kill, or -1 if none is needed."""
         group = self._kernel.groups.group(name)
         if self._kernel.traits.oom_groups or group is None:
             return -1
@@ -238,10 +237,10 @@ class Syscalls:
         return fd
 
     def plain(self) -> int:
-        """A descriptor that nothing is ever read from."""
+        """Open a dummy descriptor that never becomes readable."""
         return self._open.add(Descriptor())
 
-    # -- the inside -----------------------------------------------------------------------------------
+    # -- internals ------------------------------------------------------------------------------
 
     def _step(self, step: str) -> None:
         if self._die_at == step:
@@ -256,13 +255,13 @@ class Syscalls:
         return fd
 
     def _main_ended(self, main: Process, report: int) -> None:
-        """Nobody holds the other end of the pipe any more."""
+        """Signal EOF on the report pipe of a process that has exited."""
         self._waiting.pop(main.pid, None)
         self._open.hang_up(report)
 
 
 class SimChild:
-    """See `process.Child`."""
+    """A forked workload that is waiting to exec."""
 
     __slots__ = ("_calls", "init", "init_pid", "init_pidfd", "main", "pid", "pidfd", "plan", "report")
 
@@ -280,18 +279,18 @@ class SimChild:
         self.report = report
 
     def go(self) -> None:
-        """See `process.Child.go`."""
+        """Allow the exec."""
         self._calls.let_go(self)
 
     def abandon(self) -> None:
-        """See `process.Child.abandon`."""
+        """Kill the child before it execs."""
         self._calls.abandon(self)
 
 
 def _group_of(plan: Plan) -> str:
-    """The group it joins has its output directory's name."""
+    """Return the cgroup name, which equals the name of the output directory."""
     return plan.directory.rpartition("/")[2]
 
 
 def _nothing() -> None:
-    """Nobody is told."""
+    """Do nothing."""

@@ -1,10 +1,7 @@
-"""Simulated threads: work runs in one step of the loop, after it would have taken its time.
+"""Simulated worker threads and disk latency.
 
-Owns: when an item of work is done, and when the loop hears of it.
-Must not know: what the work is.  How long it takes is the machine's business (`Storage`).
-
-`work(item)` runs in one piece when its time is over, in the life of the process that submitted it: a crash before that
-moment leaves it undone, a crash after it leaves it done without anybody having heard.
+A work item runs atomically in one step of the loop, after its latency has passed. A crash before that step leaves the
+work undone. A crash just after it leaves the work done but its completion unreported.
 """
 
 from __future__ import annotations
@@ -22,16 +19,16 @@ from chaos.sim.loop import SimLoop
 Item = TypeVar("Item")
 SYNC_NS: Final = (100 * US, 2_000 * US)
 WAKE_NS: Final = (2 * US, 40 * US)
-"""From the end of work in a thread to the loop's hearing of it."""
+"""Latency from the end of a work item until the event loop is notified."""
 
 
 class Storage:
-    """How long a machine's disk makes a thread wait.
+    """The latency model of a machine's disk.
 
     Args:
-        loop: its time.
-        dice: for latency alone.
-        sync_ns: (least, most) of one piece of work.
+        loop: The simulation's event loop.
+        rng: Used only for latency.
+        sync_ns: (min, max) duration of one work item.
     """
 
     def __init__(self, loop: SimLoop, dice: Random, sync_ns: tuple[int, int] = SYNC_NS) -> None:
@@ -39,55 +36,55 @@ class Storage:
         self.random = dice.random
         self.sync_ns = sync_ns
         self.extra_ns = 0
-        """Added to every piece: a slow disk."""
+        """Extra latency per work item, to simulate a slow disk."""
         self.hung = False
-        """Nothing returns; see `hang`."""
+        """Whether all work is blocked. See `hang`."""
         self.stuck: deque[tuple[Any, Any]] = deque()
 
     def draw_ns(self) -> int:
-        """How long the next piece of work takes."""
+        """Draw the duration of the next work item."""
         least, most = self.sync_ns
         return least + self.extra_ns + int(self.random() * (most - least))
 
     def wake_ns(self) -> int:
-        """How long the loop takes to hear of it."""
+        """Draw the latency of waking the event loop."""
         return WAKE_NS[0] + int(self.random() * (WAKE_NS[1] - WAKE_NS[0]))
 
     def hang(self) -> None:
-        """From now on no piece of work ends, those that are under way included."""
+        """Block all work items, including those in progress."""
         self.hung = True
 
     def unhang(self) -> None:
-        """What hung ends now, one after another."""
+        """Resume the blocked workers."""
         self.hung = False
         stuck, self.stuck = self.stuck, deque()
         for worker, _ in stuck:
-            worker.go_on()
+            worker.resume()
 
     def forget(self) -> None:
-        """The machine lost power."""
+        """Drop the blocked work after a power loss."""
         self.stuck.clear()
 
 
 class SimWorker(Generic[Item]):
-    """One thread; satisfies `raft.protocols.Worker`."""
+    """One simulated thread. Implements Raft's `Worker` protocol."""
 
     def __init__(
-        self, storage: Storage, name: str, work: Callable[[Item], None], ended: Callable[[], None], life: Life
+        self, storage: Storage, name: str, work: Callable[[Item], None], ended: Callable[[], None], incarnation: Life
     ) -> None:
         self._storage = storage
         self._loop = storage.loop
         self._name = name
         self._work = work
         self._ended = ended
-        self._life = life
+        self._incarnation = incarnation
         self._queue: deque[Any] = deque()
         self._context: Context | None = None
         self._busy = False
         self._heard_ns = 0
 
     def start(self) -> None:
-        """Begin to work."""
+        """Start processing items."""
         self._context = copy_context()
         self._next()
 
@@ -97,12 +94,12 @@ class SimWorker(Generic[Item]):
         self._next()
 
     def stop(self) -> None:
-        """End after what is queued."""
+        """Stop after the queued items."""
         self._queue.append(None)
         self._next()
 
-    def go_on(self) -> None:
-        """The disk answers again."""
+    def resume(self) -> None:
+        """Resume after the disk was hung."""
         self._loop.at(self._loop.now + self._storage.draw_ns(), self._do, context=self._context)
 
     def _next(self) -> None:
@@ -113,14 +110,14 @@ class SimWorker(Generic[Item]):
         self._loop.at(self._loop.now + delay_ns, self._do, context=self._context)
 
     def _do(self) -> None:
-        """The item's time is over: do it, in one piece."""
+        """Run the next item, whose latency has passed."""
         item = self._queue[0]
         if item is not None and self._storage.hung:
             self._storage.stuck.append((self, item))
             return
         self._queue.popleft()
         loop = self._loop
-        assert loop.thread_delay is None, "a thread within a thread"
+        assert loop.thread_delay is None, "simulated threads cannot nest"
         loop.thread_delay = self._hear_ns
         try:
             if item is None:
@@ -134,17 +131,17 @@ class SimWorker(Generic[Item]):
             self._next()
 
     def _hear_ns(self) -> int:
-        """When the loop hears of something: after what it was told before."""
+        """Return when the loop receives this thread's next callback, preserving their order."""
         self._heard_ns = max(self._loop.now + self._storage.wake_ns(), self._heard_ns + 1)
         return self._heard_ns
 
 
 class SimThreads:
-    """Threads of one machine; satisfies `raft.protocols.Threads`."""
+    """The thread factory of one machine. Implements Raft's `Threads` protocol."""
 
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
 
     def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> SimWorker[Item]:
-        """A worker that is not started yet."""
+        """Create a worker without starting it."""
         return SimWorker(self._storage, name, work, ended, LIFE.get())

@@ -1,7 +1,6 @@
-"""A deterministic world: one loop, one network, machines; everything from one seed.
+"""The simulator's entry point: `World`, its machines and their processes.
 
-Owns: making the parts, the streams of chance, being in force, and leaving nothing behind.
-Must not know: what runs in it.
+A world has one event loop and one network, and derives all randomness from one seed::
 
     with World(seed=7, policy="random") as world:
         host = world.host("n1")
@@ -38,23 +37,23 @@ BOOT_NS_MAX: Final = 100 * NS_PER_S
 
 
 class World:
-    """One simulated world; only one at a time in a process.
+    """One simulation. Only one can be active in a Python process at a time.
 
     Args:
-        seed: decides everything that happens by chance.
-        policy: the order of what is ready to run.
-        transport: what processes get as their network: aiohttp over simulated streams, or messages without HTTP.
-        latency_ns: (least, most) one way between machines.
-        loss: share of segments lost on every link.
-        recording: takes the traces.
-        log_level: what of processes' logs is kept in `logs`: debug, info, warning, error or silent.
+        seed: Determines all randomness.
+        policy: How to order ready callbacks.
+        transport: ``http`` runs aiohttp over simulated streams. ``direct`` passes whole messages.
+        latency_ns: (min, max) one-way latency between machines.
+        loss: Fraction of segments lost on every link.
+        recording: Collects the traces.
+        log_level: The lowest level captured in `logs`: debug, info, warning, error or silent.
     """
 
     def __new__(cls, *arguments: object, **options: object) -> Self:
-        """Free the world before: whoever used it may have held it to its very end."""
+        """Collect the previous world, which its caller may have referenced until now."""
         if gc.isenabled():
             gc.collect()
-            gc.freeze()  # only what this world makes is looked at when it ends, and by the next one
+            gc.freeze()  # later collections then scan only this world's objects
         return super().__new__(cls)
 
     def __init__(
@@ -82,18 +81,18 @@ class World:
         self._patches = Patches(self.loop, self.stream("global"))
         self._open = False
         self._collects = gc.isenabled()
-        """If not, whoever runs many worlds has frozen once for all of them."""
+        """Whether the garbage collector was enabled. If not, the caller manages it across many worlds."""
 
     def stream(self, name: str) -> Random:
-        """The seed's stream of chance of that name."""
-        return Random(f"{self.seed}:{name}")  # noqa: S311  repeatable on purpose
+        """Return an independent RNG derived from the seed and `name`."""
+        return Random(f"{self.seed}:{name}")  # noqa: S311  deterministic on purpose
 
-    # -- being in force -----------------------------------------------------------------------
+    # -- activation and teardown ----------------------------------------------------------------
 
     def __enter__(self) -> World:
         assert ROOT.clock.__class__ is not TrueClock, "two worlds at once"
         self._open = True
-        gc.disable()  # a collection would run finalisers at moments that no seed decides
+        gc.disable()  # a collection would run finalisers at nondeterministic moments
         self._root_clock, ROOT.clock = ROOT.clock, self.clock
         self._patches.apply()
         self.logs.apply()
@@ -104,7 +103,7 @@ class World:
         self.close()
 
     def close(self) -> None:
-        """End the world: nothing of it runs any more, its memory is free, and what it replaced is back."""
+        """Stop the simulation, free its memory and undo its patches."""
         if not self._open:
             self.loop.close()
             return
@@ -120,12 +119,13 @@ class World:
                 gc.enable()
 
     def _bury(self) -> None:
-        """Drop everything.  Coroutines that never ended have their `finally` run by that, to no effect and unheard.
+        """Destroy all tasks and machines.
 
-        (Python offers no way to drop a suspended coroutine without it.)
+        Python cannot free a suspended coroutine without running its `finally` blocks. So all processes are marked dead
+        first, and errors and warnings are suppressed.
         """
         for name in self.hosts:
-            self.hosts[name].vanish()  # no variable may hold one: it would keep the whole world from being collected
+            self.hosts[name].vanish()  # a local variable holding a host would keep the whole world alive
         hook, sys.unraisablehook = sys.unraisablehook, _unheard
         disabled = logging.root.manager.disable
         logging.disable()
@@ -140,7 +140,7 @@ class World:
             sys.unraisablehook = hook
             logging.disable(disabled)
 
-    # -- what it is made of -------------------------------------------------------------------
+    # -- machines -------------------------------------------------------------------------------
 
     def host(
         self,
@@ -162,21 +162,22 @@ class World:
 
     @property
     def now_ns(self) -> int:
-        """True time since the beginning."""
+        """True time in nanoseconds since the simulation started."""
         return self.loop.now
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
-        """Run the harness to its end.
+        """Run the harness coroutine to completion.
 
         Raises:
-            Deadlock, Livelock: nothing can or nothing does go on.
+            Deadlock: No task can make progress.
+            Livelock: Tasks keep running but time does not advance.
         """
         return self.loop.run_until_complete(main)
 
     def run_for(self, seconds: float) -> None:
-        """Let so much true time pass."""
+        """Run the simulation for this many seconds of true time."""
         self.run(self.loop.sleep_until(self.loop.now + int(seconds * NS_PER_S)))
 
 
 def _unheard(*anything: Any) -> None:
-    """What the dead say."""
+    """Ignore an unraisable exception from a dead process."""

@@ -1,1 +1,1 @@
-"""Reading a run's trace, checking it, and telling its story."""
+"""Read the trace of a run and derive facts from it: faults, attempts, Raft state and coverage."""

@@ -1,8 +1,4 @@
-"""`skerry trace check`: all checkers over one run, from files or from memory.
-
-Owns: the result's keys (DESIGN.md §13), and that rules which walk forward share one pass.
-Must not know: any invariant, or how results are printed.
-"""
+"""Run the checkers over a trace from files or from memory (`skerry trace check`)."""
 
 from __future__ import annotations
 
@@ -18,15 +14,16 @@ from chaos.trace.events import Life, Trace
 from chaos.trace.reader import read_trace
 from chaos.trace.records import Record, trace_of
 
-ABOUT_THE_TRACE = ("own-invariants", "trace-complete")
-"""These hold of any file; alone they prove nothing about the cluster."""
+ABOUT_THE_TRACE = ("internal-assertions", "trace-complete")
+"""Checkers of the trace itself. Passing only these proves nothing about the cluster."""
 
 
 class CheckResult(Struct, frozen=True):
-    """What `trace check` answers.
+    """The result of `skerry trace check`.
 
-    `ok`: no invariant is violated and at least one of the cluster's was checked.  `weak`: reasons why a clean
-    result proves little (no faults, no operations …); empty if it proves something.
+    Attributes:
+        ok: No invariant is violated, and at least one cluster invariant was checked.
+        weak: Reasons why a clean result proves little, for example that no fault was injected.
     """
 
     ok: bool
@@ -41,15 +38,15 @@ class CheckResult(Struct, frozen=True):
 
 
 def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult:
-    """Run all checkers, or the named ones.
+    """Run all checkers, or the named ones. Rules share a single pass over the events.
 
     Raises:
-        ScenarioInvalid: no checker has that name.
+        ScenarioInvalid: A name is not a known checker.
     """
     wanted = list(names) if names is not None else list(CHECKERS)
     for name in wanted:
         if name not in CHECKERS:
-            raise ScenarioInvalid(f"there is no invariant {name!r}", hint=f"there are: {', '.join(CHECKERS)}")
+            raise ScenarioInvalid(f"there is no invariant {name!r}", hint=f"known invariants: {', '.join(CHECKERS)}")
     rules = {name: found.rule for name in wanted if isinstance(found := CHECKERS[name], RuleChecker)}
     walked = dict(zip(rules, walk(trace, list(rules.values())), strict=True))
     findings = tuple(walked.get(name) or CHECKERS[name](trace) for name in wanted)
@@ -59,10 +56,10 @@ def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult
 
 
 def check_records(lives: Mapping[Life, Iterable[Record]], names: Iterable[str] | None = None) -> CheckResult:
-    """The same from the memory of tracers, by (node, incarnation)."""
+    """Check in-memory tracer records, keyed by (node, incarnation)."""
     return check_trace(trace_of(lives), names)
 
 
 def check_directory(directory: Path) -> CheckResult:
-    """Read and check a run's folder; raises TraceUnreadable."""
+    """Read and check a trace directory. Raise TraceUnreadable if it cannot be read."""
     return check_trace(read_trace(directory))

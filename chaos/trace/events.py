@@ -1,7 +1,7 @@
-"""A run's events in one order, and what is known about where they are missing.
+"""Trace events, and the merged trace of a run.
 
-Owns: the event, the merged trace, and the horizons of each process's life: up to where
-absence of an event is evidence.  Must not know: files, or what checkers conclude.
+A killed process may lose its last events. The trace therefore tracks, for each process incarnation, where events may be
+missing, so that checkers know when the absence of an event is evidence.
 """
 
 from __future__ import annotations
@@ -16,11 +16,22 @@ from msgspec import Struct
 Derived = TypeVar("Derived")
 
 FLUSH_MS = 250
-"""A process writes its events at most this much later; what a kill may have taken with it."""
+"""Maximum time for which a process buffers events, and so the most that a kill can lose."""
 
 
 class Event(Struct, eq=False, gc=False):
-    """One line of a trace; `f` holds the fields beyond the common ones."""
+    """One trace event. The attribute names are the keys used in trace files.
+
+    Attributes:
+        hlc: Hybrid logical clock: milliseconds, shifted left by 16 bits, plus a counter.
+        n: Node ID.
+        inc: Process incarnation.
+        i: Sequence number within the incarnation.
+        t: Wall time in seconds.
+        k: Event kind.
+        f: The fields specific to the kind.
+        lc: Lamport clock.
+    """
 
     hlc: int
     n: str
@@ -34,48 +45,48 @@ class Event(Struct, eq=False, gc=False):
 
     @property
     def marks(self) -> list[tuple[int, str]]:
-        """The (index, prefix hash) pairs that it tells, in order, its end (`index`, `ph`) too; not to be changed."""
+        """The event's (index, prefix hash) pairs in order, including (`index`, `ph`). Do not modify the list."""
         if self._marks is None:
             self._marks = sorted(_marks(self.f))
         return self._marks
 
     @property
     def ref(self) -> str:
-        """``node/incarnation/i``, the name of the event."""
+        """The event's ID: ``node/incarnation/i``."""
         return f"{self.n}/{self.inc}/{self.i}"
 
     @property
     def ms(self) -> int:
-        """Milliseconds of its hybrid clock."""
+        """The millisecond part of the hybrid clock."""
         return self.hlc >> 16
 
     def number(self, name: str) -> int:
-        """A field that must be a whole number; -1 if it is not."""
+        """Return an integer field, or -1 if it is missing or has another type."""
         value = self.f.get(name)
         return value if type(value) is int else -1
 
     def text(self, name: str) -> str:
-        """A field as text; "" if absent."""
+        """Return a string field, or "" if it is missing or has another type."""
         value = self.f.get(name)
         return value if isinstance(value, str) else ""
 
     def part(self, name: str) -> dict[str, Any]:
-        """A field that is an object; empty if it is not."""
+        """Return an object field, or an empty dict."""
         value = self.f.get(name)
         return value if isinstance(value, dict) else {}
 
     def many(self, name: str) -> Sequence[Any]:
-        """A field that is a list; empty if it is not."""
+        """Return a list field, or an empty sequence."""
         value = self.f.get(name)
         return value if isinstance(value, list | tuple) else ()
 
     def rows(self, name: str, *types: type) -> list[Any]:
-        """A field that is a list of rows, each with a value of every type; what is none is left out."""
+        """Return the rows of a list field that match `types`, skipping malformed ones."""
         return [row for row in self.many(name) if is_row(row, types)]
 
 
 def is_row(value: object, types: tuple[type, ...]) -> bool:
-    """Whether it is a list with one value of each type, in order."""
+    """Return whether `value` is a list with one item of each type, in order."""
     return isinstance(value, list | tuple) and len(value) == len(types) and all(map(isinstance, value, types))
 
 
@@ -92,11 +103,11 @@ def _marks(fields: dict[str, Any]) -> list[tuple[int, str]]:
 
 
 Life = tuple[str, str]
-"""(node, incarnation): one life of one process."""
+"""(node, incarnation ID): one process, from start to exit."""
 
 
 class LifeFacts:
-    """What the trace holds of one life, and where it may be missing something."""
+    """What the trace contains for one incarnation, and where events may be missing."""
 
     def __init__(self, life: Life) -> None:
         self.life = life
@@ -104,27 +115,27 @@ class LifeFacts:
         self.last_hlc = 0
         self.events = 0
         self.truncated = False
-        """Its last line was cut in the middle."""
+        """The last line of its file is incomplete."""
         self.dropped = 0
-        """Events that its own notes admit to have dropped."""
+        """Number of events that it reported as dropped."""
         self.unbroken = False
-        """Its events are numbered 1..n, each once."""
+        """Its events are numbered 1..n without gaps or duplicates."""
         self.gap = False
-        """Events are missing in the middle, admitted or not."""
+        """Events are missing before its last one, whether reported or not."""
         self.next_hlc: int | None = None
-        """First event of the node's next life."""
+        """Time of the first event of the node's next incarnation."""
         self.killed_hlc: int | None = None
-        """When chaos killed it."""
+        """Time at which a fault killed it."""
         self.whole = False
-        """Its events were kept by something that outlives it: what is not there did not happen."""
+        """Its events were stored outside the process, so a crash lost none of them."""
 
     @property
     def cut_short(self) -> bool:
-        """Whether it ended without the chance to write its last events."""
+        """Whether it may have ended before flushing its last events."""
         return self.truncated or self.next_hlc is not None or self.killed_hlc is not None
 
     def may_have_lost(self, hlc: int) -> bool:
-        """Whether an event at `hlc` of this life could have happened and be missing."""
+        """Return whether an event at `hlc` could be missing from this incarnation's trace."""
         if self.gap:
             return True
         if self.whole:
@@ -146,14 +157,14 @@ class Trace:
 
     @classmethod
     def of_lives(cls, by_life: dict[Life, list[Event]]) -> Trace:
-        """The trace of events that are sorted by life already."""
+        """Build a trace from events that are already grouped by incarnation."""
         trace = cls.__new__(cls)
         trace._index(by_life, ())
         return trace
 
     def _index(self, by_life: dict[Life, list[Event]], truncated: Iterable[Life]) -> None:
         self.lives = _lives(by_life, list(truncated))
-        # Lives in order and each in its own order: then a stable sort needs the hybrid clock alone.
+        # The input is ordered by incarnation and event number, so a stable sort by hybrid clock is enough.
         self.events = sorted([event for life in sorted(by_life) for event in by_life[life]], key=_BY_HLC)
         self.by_kind: dict[str, list[Event]] = {}
         for event in self.events:
@@ -170,7 +181,7 @@ class Trace:
         return iter(self.events)
 
     def kind(self, *kinds: str) -> list[Event]:
-        """All events of these kinds, in order."""
+        """Return all events of these kinds, in order."""
         found = [events for kind in kinds if (events := self.by_kind.get(kind))]
         if len(found) <= 1:
             return found[0] if found else []
@@ -180,7 +191,7 @@ class Trace:
         return sorted((event for events in found for event in events), key=_ORDER)
 
     def derive(self, make: Callable[[Trace], Derived]) -> Derived:
-        """What `make` concludes from this trace, worked out once however many ask."""
+        """Return `make(self)`, cached per function."""
         if make not in self._derived:
             self._derived[make] = make(self)
         found: Derived = self._derived[make]
@@ -188,20 +199,20 @@ class Trace:
 
     @property
     def majority(self) -> int:
-        """How many voters are a majority."""
+        """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
 
     def lives_of(self, node: str) -> list[LifeFacts]:
-        """A node's lives, oldest first."""
+        """Return a node's incarnations, oldest first."""
         return self._lives_of.get(node, [])
 
     def is_whole(self, node: str) -> bool:
-        """Whether what is not in the trace of `node` did not happen there."""
+        """Return whether the node's trace is known to have no missing events."""
         lives = self.lives_of(node)
         return bool(lives) and all(facts.whole and not facts.gap for facts in lives)
 
     def may_be_missing(self, node: str, hlc: int) -> bool:
-        """Whether an event of `node` around `hlc` may be missing from the trace."""
+        """Return whether an event of `node` around `hlc` may be missing."""
         lives = [facts for facts in self.lives_of(node) if facts.first_hlc <= hlc]
         return not lives or lives[-1].may_have_lost(hlc)
 
@@ -220,7 +231,7 @@ _BY_NUMBER = attrgetter("hlc", "i")
 
 
 def _lives(by_life: dict[Life, list[Event]], truncated: list[Life]) -> dict[Life, LifeFacts]:
-    """The facts of each life; puts each life's events in its own order."""
+    """Summarise each incarnation, and sort its events in place."""
     lives: dict[Life, LifeFacts] = {}
     for life, events in by_life.items():
         events.sort(key=_BY_NUMBER)

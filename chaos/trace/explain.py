@@ -1,9 +1,7 @@
-"""`skerry trace explain`: the story of a run in words.
+"""Build the narrative summary that `skerry trace explain` prints.
 
-Owns: the order of the story, and the closing sentence, which repeats what the checkers counted.
-Must not know: how sentences about a kind of event are made (`chaos.trace.story`).
-
-No sentence is canned: each is built from events of this trace and names them.
+Each narrator turns one kind of event into sentences that cite their events. This module sorts the sentences by time and
+appends the checkers' results.
 """
 
 from __future__ import annotations
@@ -15,35 +13,47 @@ from chaos.trace.check import check_trace
 from chaos.trace.checkers.acknowledged import acknowledged_writes
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
-from chaos.trace.story import consensus, faults, leases, work
+from chaos.trace.story.consensus import (
+    candidacies,
+    elections,
+    memberships,
+    opening,
+    overwritten,
+    restarts,
+    step_downs,
+    unknown_ends,
+)
+from chaos.trace.story.faults import link_faults, process_faults, simulated_faults
+from chaos.trace.story.leases import expiries, losses, takeovers
 from chaos.trace.story.sentence import Sentence, Told, tell
+from chaos.trace.story.work import answers, cut_off_answers, moves, pauses, placements, workloads
 
 NARRATORS: tuple[Callable[[Trace], list[Told]], ...] = (
-    consensus.opening,
-    consensus.elections,
-    consensus.step_downs,
-    consensus.candidacies,
-    consensus.overwritten,
-    consensus.memberships,
-    consensus.restarts,
-    consensus.unknown_ends,
-    faults.process_faults,
-    faults.link_faults,
-    faults.simulated_faults,
-    work.pauses,
-    work.cut_off_answers,
-    work.placements,
-    work.moves,
-    work.workloads,
-    leases.expiries,
-    leases.losses,
-    leases.takeovers,
-    work.answers,
+    opening,
+    elections,
+    step_downs,
+    candidacies,
+    overwritten,
+    memberships,
+    restarts,
+    unknown_ends,
+    process_faults,
+    link_faults,
+    simulated_faults,
+    pauses,
+    cut_off_answers,
+    placements,
+    moves,
+    workloads,
+    expiries,
+    losses,
+    takeovers,
+    answers,
 )
 
 
 def explain_trace(trace: Trace) -> list[Sentence]:
-    """The story, in the order in which things happened; each sentence begins with its time."""
+    """Return the summary in chronological order. Each sentence starts with its time."""
     if not trace.events:
         return []
     told = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
@@ -54,7 +64,7 @@ def explain_trace(trace: Trace) -> list[Sentence]:
 
 
 def explain_directory(directory: Path) -> list[Sentence]:
-    """Read and explain a run's folder; raises TraceUnreadable."""
+    """Read and explain a trace directory. Raise TraceUnreadable if it cannot be read."""
     return explain_trace(read_trace(directory))
 
 
@@ -64,7 +74,7 @@ def _timed(told: Told, start_ms: int) -> Sentence:
 
 
 def _closing(trace: Trace) -> list[Told]:
-    """What the checkers found, in their own numbers."""
+    """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
     last = trace.events[-1]
     checked = check_trace(trace)
     told = []
@@ -77,8 +87,8 @@ def _closing(trace: Trace) -> list[Told]:
     if lost.ok and writes:
         undecided = f" ({lost.detail})" if lost.detail else ""
         text = (
-            f"Nothing acknowledged was lost: of {lost.checked} acknowledged writes, from {writes[0].text('id')} to "
-            f"{writes[-1].text('id')}, none is missing or replaced at its index on a replica that got there{undecided}."
+            f"No acknowledged write was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
+            f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
         )
         told.append(tell(last, text, [writes[0], writes[-1]], rank=2))
     return told

@@ -1,13 +1,13 @@
-"""What was broken, whom it touched, and from when until when: the `fault` and `heal` events of a run.
+"""Pair the `fault` and `heal` events of a trace into intervals, and tell which nodes each fault affected.
 
-Owns: reading their fields, of scenarios and of the simulator, and what follows for a link or a machine.
-Must not know: how faults are made, or what must hold meanwhile.
+Event fields:
 
-Fields: ``id`` joins a heal to its fault; ``kind``; ``target``, names joined by commas; and, at the event or in its
-``args``: ``groups`` (sides that do not hear each other) and ``fault``, a finer word than ``kind`` (a machine
-without power is told as a kill).  The heal of a scenario's fault has ``whole_ms`` and ``healing_ms``: cutting many
-links takes time, and so does mending them.  A link's own faults (``target`` ``a~b``) are the proxy's words for what a
-scenario's fault did, and touch only that link.
+- ``id`` links a heal to its fault.
+- ``target`` is a comma-separated list of nodes, or ``a~b`` for a proxy's fault on a single link.
+- ``args.groups`` lists the sides of a partition.
+- ``args.fault`` refines ``kind``. For example, a power loss has the kind ``kill``.
+- ``args.whole_ms`` and ``args.healing_ms``, on a scenario's heal, say how long the fault was fully in effect and how
+  long healing took.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from chaos.trace.events import Event, Trace
 
 FOREVER = float("inf")
 APART = ("partition", "one-way-partition", "bridge", "cut")
-"""Sides between which no answer comes back."""
+"""Faults that prevent round trips between groups."""
 ALONE = ("isolate",)
-"""Machines cut off from all others, both ways."""
-DOWN = ("kill", "power", "power-all", "wipe", "rot")
-"""A replica's process is gone, for as long as the fault is in force."""
+"""Faults that cut machines off from all others in both directions."""
+DOWN = ("kill", "power", "power-all", "wipe", "bit-rot")
+"""Faults during which a replica's process is not running."""
 MACHINE_DOWN = ("power", "power-agent", "power-all")
-"""Everything that ran on the machine is gone."""
+"""Faults that kill every process on the machine."""
 BEYOND = ("pause", "stall", "clock-drift")
-"""With these at most one *effect* is promised, no longer at most one process (DESIGN.md §6)."""
+"""Faults that break the timing assumptions of leases. At-most-one-effect still holds, at-most-one-process may not."""
 STOPPED_PROCESS = "stopped-process"
-"""A pause of one process alone (SIGSTOP): its machine goes on, and what else runs there fences."""
+"""SIGSTOP of a single process. The rest of its machine keeps running and can still fence workloads."""
 STILL = (*BEYOND, STOPPED_PROCESS)
-"""Whoever has one of these does not notice time as it passes."""
+"""Faults under which a process cannot keep track of time."""
 
 
 class Affliction(Struct, frozen=True):
-    """One fault and its end.  Times are seconds of the trace; `until_s` is `FOREVER` if no heal was told.
+    """One fault, from injection to heal. Times are trace seconds, and `until_s` is `FOREVER` if it was not healed.
 
-    `whole_s`: from when until when all of it was in force.
+    `effective_s` is the (start, end) of the period in which the fault was fully in effect.
     """
 
     kind: str
@@ -52,20 +52,20 @@ class Affliction(Struct, frozen=True):
     heal: Event | None
 
     def touches(self, node: str) -> bool:
-        """Whether it is about this machine at all."""
+        """Return whether the fault involves this machine."""
         return node in self.nodes or (self.link is not None and node in self.link)
 
     def overlaps(self, since_s: float, until_s: float) -> bool:
-        """Whether it was in force at some time of the span."""
+        """Return whether the fault was active at any time in the interval."""
         return self.since_s <= until_s and since_s <= self.until_s
 
     def lasts_through(self, since_s: float, until_s: float) -> bool:
-        """Whether all of it was in force for the whole span."""
+        """Return whether the fault was fully in effect for the whole interval."""
         return self.whole_s[0] <= since_s and until_s <= self.whole_s[1]
 
     def parts(self, one: str, other: str) -> bool:
-        """Whether it certainly keeps two machines from a round trip for as long as it lasts."""
-        if self.kind in (*ALONE, "deaf", "mute", *DOWN):
+        """Return whether the fault definitely prevents round trips between two machines."""
+        if self.kind in (*ALONE, "drop-inbound", "drop-outbound", *DOWN):
             return (one in self.nodes) != (other in self.nodes) or (one in self.nodes and self.kind in ALONE)
         if self.kind in APART and len(self.sides) > 1:
             found = [[name in side for side in self.sides] for name in (one, other)]
@@ -74,13 +74,13 @@ class Affliction(Struct, frozen=True):
 
 
 def afflictions(trace: Trace) -> tuple[Affliction, ...]:
-    """Every fault of the run, in order."""
+    """Return every fault of the run, in order."""
     heals = {event.text("id"): event for event in trace.kind("heal")}
     return tuple(_affliction(fault, heals.get(fault.text("id"))) for fault in trace.kind("fault"))
 
 
 def beyond_promise(trace: Trace, nodes: Iterable[str], since_s: float, until_s: float) -> Affliction | None:
-    """A pause or an unbounded clock of one of these machines within the span, if there was one."""
+    """Return a pause or clock drift that affected one of these machines during the interval, if any."""
     wanted = set(nodes)
     for each in trace.derive(afflictions):
         if each.kind in BEYOND and each.overlaps(since_s, until_s) and any(each.touches(node) for node in wanted):
@@ -89,7 +89,7 @@ def beyond_promise(trace: Trace, nodes: Iterable[str], since_s: float, until_s: 
 
 
 def drifted(trace: Trace, since_s: float, until_s: float) -> bool:
-    """Whether a replica's clock was out of bounds within the span: a leader with a fast one ends leases too early."""
+    """Return whether any replica's clock drifted during the interval. A fast leader expires leases early."""
     found = [
         each for each in trace.derive(afflictions) if each.kind == "clock-drift" and each.overlaps(since_s, until_s)
     ]

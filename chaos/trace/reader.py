@@ -1,10 +1,7 @@
-"""Reading a folder of trace files.
+"""Read a directory of trace files (JSON Lines).
 
-Owns: the file format (JSON lines, DESIGN.md §10), its limits, and what is wrong with a file.
-Must not know: what events mean.
-
-A last line that was cut in the middle is the mark of a killed process: its tail is unknown.
-Any other line that is not an event is an error that names file and line.
+An incomplete last line means that the process was killed while writing. Any other malformed line is an error that names
+the file and line.
 """
 
 from __future__ import annotations
@@ -27,10 +24,11 @@ _decoder = msgspec.json.Decoder(dict[str, Any])
 
 
 def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
-    """Every event of a run, merged; or those in some of its files.
+    """Read and merge the trace files that match the glob `files`.
 
     Raises:
-        TraceUnreadable: no such folder, no trace in it, a file that cannot be read, a damaged line, or a limit passed.
+        TraceUnreadable: The directory is missing or has no trace, a file is unreadable or corrupt, or a limit is
+            exceeded.
     """
     try:
         return _read_folder(directory, files)
@@ -40,10 +38,10 @@ def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
 
 def _read_folder(directory: Path, pattern: str) -> Trace:
     if not directory.is_dir():
-        raise TraceUnreadable(f"{directory} is not a folder", hint="pass the folder that holds the *.jsonl files")
+        raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
     files = sorted(directory.glob(pattern))
     if not files:
-        raise TraceUnreadable(f"{directory} holds no trace (*.jsonl)", hint="was the run started with a trace folder?")
+        raise TraceUnreadable(f"{directory} holds no trace (*.jsonl)", hint="was tracing enabled for the run?")
     if len(files) > FILES_MAX:
         raise TraceUnreadable(f"{directory} holds more than {FILES_MAX} trace files")
     if sum(file.stat().st_size for file in files) > TOTAL_BYTES_MAX:
@@ -58,7 +56,7 @@ def _read_folder(directory: Path, pattern: str) -> Trace:
 
 
 def _read_file(file: Path, events: list[Event]) -> Life | None:
-    """Append the file's events; returns whose life it is if its last line was cut."""
+    """Append the file's events to `events`. Return its incarnation if the last line is incomplete."""
     life: Life | None = None
     with file.open("rb") as stream:
         for number, line in enumerate(_lines(stream, file), 1):

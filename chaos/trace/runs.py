@@ -1,10 +1,7 @@
-"""Attempts as their nodes ran them, and how one followed another.
+"""Reconstruct from `run` events when and where each attempt ran, and which attempts overlapped.
 
-Owns: from `run` events to spans of time.  Must not know: what is allowed (`chaos.trace.checkers`).
-
-The times are those of the nodes' own events: a start is written when the process runs, an exit when
-the node has seen that none is left.  Where a simulated kernel tells its own truth (do=began, do=ended), that counts.
-On one machine they are of one clock; across machines they are as good as the clocks are alike.
+The simulated kernel's events are used if the trace has them, otherwise the sandboxer's. Comparisons across real
+machines are only as accurate as their clocks.
 """
 
 from __future__ import annotations
@@ -20,14 +17,14 @@ from chaos.trace.faults import MACHINE_DOWN, afflictions
 KEEP = "keep"
 SEEN = (("start", "adopt"), "exit")
 TRUE = (("began",), "emptied")
-"""What beginnings and the end are called, as the sandboxer saw them and as the kernel did."""
+"""(start actions, end action) as traced by the kernel. `SANDBOXER_ACTIONS` has the same shape."""
 
 
 class Attempt(Struct, frozen=True):
     """One attempt on one node.
 
-    `ended` is None if its exit is not in the trace; then `end_ms` is the trace's end if it surely ran on
-    until there, and `certain` is False if its node's last events may be missing.
+    If its exit is not in the trace, `ended` is None and `end_ms` is the end of the trace. In that case `certain` is
+    False if the node's last events may be missing.
     """
 
     allocation: str
@@ -37,23 +34,23 @@ class Attempt(Struct, frozen=True):
     end_ms: int
     certain: bool
     keeps: bool
-    """Its job lets it run on without a lease (`on_disconnect: keep`)."""
+    """Whether it may keep running without a lease (`on_disconnect: keep`)."""
 
     @property
     def start_ms(self) -> int:
-        """When it began."""
+        """The start time."""
         return self.started.ms
 
     @property
     def node(self) -> str:
-        """Where it ran."""
+        """The node it ran on."""
         return self.started.n
 
 
 def attempts(trace: Trace) -> dict[str, list[Attempt]]:
-    """Every span in which an attempt ran, by allocation, in order of their beginnings.
+    """Return the attempts of each allocation, in start order.
 
-    An attempt may run again under its token on a node whose sandboxer lost its memory: that is another span.
+    An attempt appears twice if a sandboxer lost its state and ran it again under the same token.
     """
     begins, end = TRUE if any(event.f.get("do") == "began" for event in trace.kind("run")) else SEEN
     open_: dict[tuple[str, str, int], Event] = {}
@@ -86,13 +83,13 @@ def _attempt(trace: Trace, started: Event, ended: Event | None, keeping: dict[tu
 
 
 def _keeping(trace: Trace) -> dict[tuple[str, int], Any]:
-    """What the nodes were told about attempts: the kernel does not know it."""
+    """Return each attempt's `on_disconnect` policy, which kernel events do not carry."""
     told = [event for event in trace.kind("run") if "on_disconnect" in event.f]
     return {(event.text("allocation"), event.number("epoch")): event.f["on_disconnect"] for event in told}
 
 
 def powered_off(trace: Trace) -> dict[str, list[Event]]:
-    """Node → the faults that took its power, and with it all that ran, in order."""
+    """Return the power-loss faults of each node, in order."""
     found: dict[str, list[Event]] = {}
     for each in trace.derive(afflictions):
         if each.kind in MACHINE_DOWN:
@@ -102,13 +99,13 @@ def powered_off(trace: Trace) -> dict[str, list[Event]]:
 
 
 def successions(trace: Trace) -> list[tuple[Attempt, Attempt]]:
-    """(an attempt, the next one of the same allocation), in order of the next one's beginning."""
+    """Return consecutive pairs of attempts of the same allocation, ordered by the later start."""
     pairs = [pair for found in attempts(trace).values() for pair in pairwise(found)]
     return sorted(pairs, key=lambda pair: pair[1].started.hlc)
 
 
 def meetings(trace: Trace) -> list[tuple[Attempt, Attempt]]:
-    """Like `successions`, and besides each attempt with whichever earlier one of its allocation ran longest."""
+    """Return `successions`, plus each attempt paired with the last-ending earlier attempt that overlaps it."""
     pairs = []
     for found in attempts(trace).values():
         longest = found[0]
@@ -121,10 +118,10 @@ def meetings(trace: Trace) -> list[tuple[Attempt, Attempt]]:
 
 
 def overlap_ms(older: Attempt, newer: Attempt) -> int:
-    """For how long both ran."""
+    """Return how long both attempts ran at once."""
     return max(0, min(older.end_ms, newer.end_ms) - newer.start_ms)
 
 
 def gap_ms(older: Attempt, newer: Attempt) -> int | None:
-    """From the older one's end to the newer one's beginning; negative if they overlapped, None if unknown."""
+    """Return the time from the older attempt's end to the newer one's start: negative on overlap, None if unknown."""
     return None if older.ended is None else newer.start_ms - older.end_ms

@@ -1,10 +1,6 @@
-"""What a run reached: the situations in which bugs live, counted.
+"""Coverage points ("sometimes" assertions): count how often a run reached situations that tend to expose bugs.
 
-Owns: their names and how each is seen in a trace.  Must not know: what must hold in them (`checkers`), or how many
-runs make a campaign.
-
-A campaign that never reaches one of them proves nothing about it, and says so: a check that nothing was ever able to
-violate is no check.  Each is a count, so that a table can tell how often.
+A clean fuzzing campaign says nothing about a situation that it never reached, so reports list those.
 """
 
 from __future__ import annotations
@@ -24,21 +20,21 @@ LINK_KINDS: Final = (
     "ring",
     "flap",
     "isolate",
-    "deaf",
-    "mute",
+    "drop-inbound",
+    "drop-outbound",
     "cut",
     "refuse",
 )
-"""Faults that keep somebody from hearing somebody."""
+"""Faults that block messages between machines."""
 
 
 def sometimes(trace: Trace) -> dict[str, int]:
-    """How often the run reached each situation; 0 where it did not."""
+    """Return how often the run reached each coverage point."""
     return {name: count(trace) for name, count in SITUATIONS.items()}
 
 
 def never_reached(runs: Iterable[Mapping[str, int]]) -> list[str]:
-    """The situations that none of these runs reached: why their clean result proves little."""
+    """Return the coverage points that none of these runs reached."""
     reached = dict.fromkeys(SITUATIONS, 0)
     for run in runs:
         for name, count in run.items():
@@ -47,7 +43,7 @@ def never_reached(runs: Iterable[Mapping[str, int]]) -> list[str]:
 
 
 def _which(kind: str, **wanted: object) -> Count:
-    """Counts events of a kind with these fields."""
+    """Return a function that counts the events of a kind with these field values."""
 
     def count(trace: Trace) -> int:
         found = trace.kind(kind)
@@ -76,7 +72,7 @@ def _elected_under_partition(trace: Trace) -> int:
 
 
 def _two_at_a_time(trace: Trace) -> int:
-    """Times at which a deposed leader had not heard of it when the next one was elected."""
+    """Count the elections during which a deposed leader still believed that it was the leader."""
     leading: dict[Life, Event] = {}
     found = 0
     for event in trace.kind("role"):
@@ -95,7 +91,7 @@ def _ended(trace: Trace, life: Life, event: Event) -> bool:
 
 
 def _overwrote(trace: Trace) -> int:
-    """Durable entries that gave way to others."""
+    """Count the appends that overwrote durable entries."""
     last: dict[Life, int] = {}
     found = 0
     for event in trace.kind("append"):
@@ -107,7 +103,7 @@ def _overwrote(trace: Trace) -> int:
 
 
 def _from_a_leader(trace: Trace) -> int:
-    """Installs of a leader's snapshot, not of a replica's own at its start."""
+    """Count the installs of a leader's snapshot, excluding a replica's own snapshot at startup."""
     return sum(event.number("snapshot") == event.number("first") for event in trace.kind("append"))
 
 
@@ -141,10 +137,10 @@ def _replaced_elsewhere(trace: Trace) -> int:
 
 
 def _overcommitted(trace: Trace) -> int:
-    """Placements after which more processors are booked on a node than it has."""
+    """Count the placements that left a node with more CPU allocated than it has."""
     has: dict[str, int] = {}
     booked: dict[tuple[str, int], int] = {}
-    """What each attempt that was ever told of asked for, and 0 once it is over."""
+    """The CPU request of every attempt seen, or 0 once it is released."""
     taken: dict[str, int] = {}
     count = 0
     for event in trace.kind("node", "place"):
@@ -188,11 +184,11 @@ def _why(kind: str, start: str) -> Count:
 SITUATIONS: Final[dict[str, Count]] = {
     "leader-changed": _elected_again,
     "elected-under-partition": _elected_under_partition,
-    "two-leaders-at-a-time": _two_at_a_time,
-    "leader-gave-up": _why("role", "no majority answered within"),
-    "leader-hung-on-its-disk": _why("role", "its own write hangs"),
-    "leader-handed-over": _which("recv", type="timeout-now"),
-    "vote-refused": _why("role", "a majority refused its vote"),
+    "stale-leader-overlap": _two_at_a_time,
+    "leader-lost-quorum": _why("role", "no majority answered within"),
+    "leader-disk-stalled": _why("role", "its own write hangs"),
+    "leadership-transferred": _which("recv", type="timeout-now"),
+    "vote-rejected": _why("role", "a majority refused its vote"),
     "entry-overwritten": _overwrote,
     "snapshot-written": _which("disk", op=WRITE),
     "snapshot-installed": _from_a_leader,
@@ -200,39 +196,41 @@ SITUATIONS: Final[dict[str, Count]] = {
     "replica-restarted": _restarts,
     "store-retired": _noted("store "),
     "learner-caught-up": _learned,
-    "append-refused": _which("recv", type="append-reply", accepted=False),
+    "append-rejected": _which("recv", type="append-reply", accepted=False),
     "message-dropped": lambda trace: len(trace.kind("drop")),
     "write-during-partition": _answered_meanwhile("submit"),
     "read-during-partition": _answered_meanwhile("read"),
     "unknown-outcome": _which("op", ph="info"),
-    "request-asked-again": _asked_again,
-    "version-moved-on": _which("op", ph="fail", code="version-conflict"),
+    "request-retried": _asked_again,
+    "version-conflict-seen": _which("op", ph="fail", code="version-conflict"),
     "job-collected": _which("job", do="collect"),
-    "ran-by-the-clock": _which("roll", phase="run"),
-    "gpu-taken": lambda trace: sum("gpus" in event.f for event in trace.kind("place") if event.f.get("do") == "bind"),
-    "rollout-went-on": lambda trace: sum("replaced" in event.f for event in trace.kind("roll")),
+    "cron-run-started": _which("roll", phase="run"),
+    "gpu-allocated": lambda trace: sum(
+        "gpus" in event.f for event in trace.kind("place") if event.f.get("do") == "bind"
+    ),
+    "rollout-progressed": lambda trace: sum("replaced" in event.f for event in trace.kind("roll")),
     "node-overcommitted": _overcommitted,
     "node-drained": _which("node", do="state", state="draining"),
-    "plan-refused": _which("place", do="refuse"),
-    "work-displaced": lambda trace: sum(
+    "plan-rejected": _which("place", do="refuse"),
+    "allocation-preempted": lambda trace: sum(
         event.f.keys().isdisjoint(("moved_to", "gang")) for event in trace.kind("preempt")
     ),
-    "work-moved": lambda trace: sum("moved_to" in event.f for event in trace.kind("preempt")),
-    "work-evicted": lambda trace: sum("evicted" in event.f for event in trace.kind("node")),
-    "budget-used-up-by-another": _why("place", "budget-used-up"),
-    "owners-changed": _owners_changed,
+    "allocation-moved": lambda trace: sum("moved_to" in event.f for event in trace.kind("preempt")),
+    "allocation-evicted": lambda trace: sum("evicted" in event.f for event in trace.kind("node")),
+    "disruption-budget-conflict": _why("place", "budget-used-up"),
+    "shard-owners-changed": _owners_changed,
     "node-lost": _which("lease", do="lost"),
-    "loss-paused": _which("lease", do="storm"),
+    "node-loss-rate-limited": _which("lease", do="storm"),
     "lease-expired": _which("lease", do="expire"),
-    "stopped-by-its-lease": _stopped_by_its_lease,
-    "renewal-refused": _which("lease", do="refused"),
+    "workload-fenced": _stopped_by_its_lease,
+    "renewal-rejected": _which("lease", do="refused"),
     "placed-elsewhere": _replaced_elsewhere,
     "workload-adopted": _which("run", do="adopt"),
     "exit-unknown": lambda trace: sum(
         event.part("exit").get("status_known") is False for event in trace.kind("run") if event.f.get("do") == "exit"
     ),
-    "stale-token-refused": _which("effect", accepted=False),
-    "lock-waited-for": _which("lock", do="wait"),
+    "stale-token-rejected": _which("effect", accepted=False),
+    "lock-contended": _which("lock", do="wait"),
     "lock-expired": _which("lock", do="expired"),
     "digests-compared": lambda trace: len(trace.kind("digest")),
 }

@@ -1,1 +1,1 @@
-"""`skerry trace view`: a recorded run as one page that needs nothing but a browser."""
+"""Render a trace as a self-contained HTML page (`skerry trace view`)."""

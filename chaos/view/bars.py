@@ -1,7 +1,6 @@
-"""What lasts: roles, absences, workloads, operations.
+"""Lay out a trace as a timeline: one lane per node, with bars, fault bands and messages.
 
-Owns: turning pairs of events into spans on a lane, and into rows where they overlap.
-Must not know: the page, messages, faults of links.
+Bars show roles, downtime, workloads and client operations. Bands show faults that span several lanes.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ STARTING = "starting"
 
 
 class Bar(Struct, frozen=True):
-    """A span on a lane, in microseconds of the axis.
+    """A time span on a lane, in microseconds on the axis.
 
-    `first`, `last`: places in the trace of the events that open and close it; -1 = none.
+    `first` and `last` are the trace positions of the events that open and close it, or -1.
     """
 
     lane: int
@@ -39,7 +38,7 @@ class Bar(Struct, frozen=True):
 
 
 class Timeline:
-    """The trace with its axis and lane numbers: what every maker of bars reads."""
+    """A trace with its lanes and time axis, indexed for building bars and bands."""
 
     def __init__(self, trace: Trace, lanes: list[Lane], axis: list[int]) -> None:
         self.trace = trace
@@ -54,20 +53,20 @@ class Timeline:
             self.of_life.setdefault((event.n, event.inc), []).append(event)
 
     def at(self, event: Event | None) -> int:
-        """Its place in the trace; -1 for None."""
+        """Return the event's position in the trace, or -1 for None."""
         return -1 if event is None else self.place[id(event)]
 
     def us(self, event: Event) -> int:
-        """Its place on the axis."""
+        """Return the event's time on the axis, in microseconds."""
         return self.axis[self.place[id(event)]]
 
     def lane_of(self, target: str) -> int:
-        """The lane of a fault's target (``n1``, ``a1.sandboxer``); -1 if there is none."""
+        """Return the lane of a fault's target (``n1``, ``a1.sandboxer``), or -1."""
         head = target.replace(":", ".").replace("/", ".").partition(".")[0]
         return self.number.get(target, self.number.get(head, -1))
 
     def life_end_us(self, life: Life) -> int:
-        """Where a life ends: with its last event, or later with its kill."""
+        """Return the end of an incarnation: its last event or its kill, whichever is later."""
         last = max(self.us(event) for event in self.of_life[life])
         for fault in self.trace.kind("fault"):
             if fault.text("kind") == "kill" and fault.hlc == self.trace.lives[life].killed_hlc:
@@ -76,7 +75,7 @@ class Timeline:
 
 
 def roles(line: Timeline) -> list[Bar]:
-    """Role and term of every replica, through all its lives."""
+    """Build bars for the role and term of every replica."""
     found: list[Bar] = []
     for life, events in line.of_life.items():
         lane = line.number[life[0]]
@@ -86,7 +85,7 @@ def roles(line: Timeline) -> list[Bar]:
 
 
 def _roles_of_life(line: Timeline, lane: int, events: list[Event], end: int) -> list[Bar]:
-    """A term that rises without a role event (a grant, an append) starts a new span of the same role."""
+    """Build one incarnation's role bars. A higher term in an append or commit also starts a new bar."""
     found: list[Bar] = []
     open_ = Bar(lane, line.us(events[0]), end, STARTING, line.at(events[0]), -1, number=0)
     for event in events:
@@ -104,7 +103,7 @@ def _roles_of_life(line: Timeline, lane: int, events: list[Event], end: int) -> 
 
 
 def absences(line: Timeline) -> list[Bar]:
-    """Who was killed or paused by chaos, which replica was away between two lives, which node was declared lost."""
+    """Build bars for kills, pauses, replica downtime and lost nodes."""
     found = _declared_lost(line)
     for fault in line.trace.kind("fault"):
         lane = line.lane_of(fault.text("target"))
@@ -123,7 +122,7 @@ def absences(line: Timeline) -> list[Bar]:
 
 
 def _declared_lost(line: Timeline) -> list[Bar]:
-    """From the first replica's word that a node is lost to the first word of its return."""
+    """Build bars from the first event that declares a node lost until it registers again."""
     found: list[Bar] = []
     lost: dict[str, Event] = {}
     for event in line.trace.kind("node"):
@@ -138,11 +137,11 @@ def _declared_lost(line: Timeline) -> list[Bar]:
 
 
 _ENDING = ("oom", "fenced", "timeout")
-"""What a node ends an attempt for unasked."""
+"""Reasons for which a node stops an attempt on its own."""
 
 
 def workloads(line: Timeline) -> list[Bar]:
-    """Every attempt that ran, as its node saw it: from start (or adoption) to exit, or until the node lost power."""
+    """Build a bar for each attempt, from its start or adoption until it exits or its node loses power."""
     open_: dict[tuple[str, str, int], tuple[Event, str]] = {}
     made: list[Bar] = []
     for event in line.trace.kind("run"):
@@ -170,7 +169,7 @@ def _ran(line: Timeline, started: Event, ended: Event | None, what: str) -> Bar:
 
 
 def _end_of(exit_: dict[str, Any]) -> str:
-    """``ok``, ``failed``, ``oom``, ``lost`` …"""
+    """Classify an exit as ``ok``, ``failed``, ``oom``, ``lost`` and so on."""
     reason = exit_.get("reason")
     if not exit_.get("status_known"):
         return "lost"
@@ -183,7 +182,7 @@ _PHASES = {"ok": "acked", "fail": "refused", "info": "unknown"}
 
 
 def operations(line: Timeline) -> list[Bar]:
-    """What callers asked for and were told; what nobody answered is unknown, and lasts as long as its caller."""
+    """Build a bar for each client operation. One without a response lasts until its client exits."""
     asked: dict[tuple[str, str], Event] = {}
     made: list[Bar] = []
     for event in line.trace.kind("op"):
@@ -208,7 +207,7 @@ def _asked(line: Timeline, lane: int, asked: Event, told: Event | None, end: int
 
 
 def _in_rows(bars: list[Bar]) -> list[Bar]:
-    """Give overlapping bars of a lane different rows; past `ROWS_MAX` they share the last."""
+    """Assign overlapping bars on a lane to different rows. Bars beyond `ROWS_MAX` share the last row."""
     free: dict[int, list[int]] = {}
     busy: dict[int, list[tuple[int, int]]] = {}
     used: dict[int, int] = {}

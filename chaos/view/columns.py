@@ -1,11 +1,3 @@
-"""Events as columns: the page's compact form.
-
-Owns: the layout of a column and of the table of events.  Must not know: what events mean.
-
-A column is ``{"d": [differences]}`` for whole numbers that fit a double, ``{"v": values, "c": choices}``
-where few values repeat, or ``{"r": values}``.  Events with the same fields share a shape.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -19,7 +11,7 @@ EXACT_MAX = 1 << 53
 
 
 def differences(values: Sequence[int]) -> list[int]:
-    """Each value less the one before; the first less 0."""
+    """Delta-encode values, starting from 0."""
     found, before = [], 0
     for value in values:
         found.append(value - before)
@@ -28,10 +20,14 @@ def differences(values: Sequence[int]) -> list[int]:
 
 
 def column(values: list[Any]) -> dict[str, Any]:
-    """The smallest of the three forms."""
+    """Encode a column of values compactly.
+
+    The result is ``{"d": deltas}`` for integers that fit a double, ``{"v": values, "c": indexes}`` if few values are
+    distinct, and ``{"r": values}`` otherwise.
+    """
     if all(type(value) is int and -EXACT_MAX < value < EXACT_MAX for value in values):
         return {"d": differences(values)}
-    keys = [json.encode(value) for value in values]  # 1 and True differ as JSON, not as keys
+    keys = [json.encode(value) for value in values]  # 1 and True are equal as dict keys but differ in JSON
     numbers: dict[bytes, int] = {}
     distinct = []
     for key, value in zip(keys, values, strict=True):
@@ -44,7 +40,7 @@ def column(values: list[Any]) -> dict[str, Any]:
 
 
 def _exact(value: Any) -> Any:
-    """Numbers that a double would round become text."""
+    """Convert integers that a double cannot represent exactly to strings."""
     if type(value) is int and not -EXACT_MAX < value < EXACT_MAX:
         return str(value)
     if isinstance(value, dict):
@@ -55,9 +51,9 @@ def _exact(value: Any) -> Any:
 
 
 def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[str, Any]:
-    """All events: common fields as columns, the others by shape.
+    """Encode all events as columns. Events with the same field names share a "shape" and its columns.
 
-    `t` is told as microseconds past the millisecond of the hybrid clock, None where it is absurdly far off.
+    `t` is the wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range.
     """
     kinds: dict[str, int] = {}
     lives: dict[tuple[str, str], int] = {}

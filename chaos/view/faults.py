@@ -1,9 +1,3 @@
-"""Faults of links, as bands across lanes; other faults that no lane shows, as a bar among all faults.
-
-Owns: which lanes stood on which side of a partition, which links were cut in which direction.
-Must not know: the page, how faults are injected.
-"""
-
 from __future__ import annotations
 
 import itertools
@@ -19,15 +13,17 @@ from chaos.view.bars import Bar, Timeline
 TOGETHER_US = 1_500_000
 LINKS_MAX = 4096
 DISTURBED = ("delay", "loss", "throttle", "reset")
-"""Something still passes."""
+"""Faults that degrade a link without cutting it."""
 
 
 class Band(Struct, frozen=True):
-    """A fault from `start` to `end`.
+    """A fault, drawn across lanes from `start` to `end`.
 
-    `sides`: lanes by side, contiguous sides of a partition (empty if nobody is wholly apart).
-    `tints`: a ground for each side: 0 the largest, the others none that another partition has at the same time.
-    `links`: directed pairs of lanes (empty if it is no fault of links).  `cut`: whether nothing passes them.
+    Attributes:
+        cut: Whether the links are blocked completely.
+        sides: The lanes on each side of a partition; empty if no group is fully separated.
+        links: Directed pairs of lanes; empty if it is not a network fault.
+        tints: A background colour per side. The largest side has 0. The others differ from concurrent partitions.
     """
 
     start: int
@@ -42,7 +38,7 @@ class Band(Struct, frozen=True):
 
 
 class Toxics(Struct, frozen=True):
-    """Faults of one kind that a proxy put in and took out together."""
+    """Proxy faults of one kind that were added and removed together."""
 
     start: int
     end: int
@@ -51,7 +47,7 @@ class Toxics(Struct, frozen=True):
 
 
 def toxics(line: Timeline) -> list[Toxics]:
-    """Every burst of like faults of a proxy."""
+    """Group the proxy's faults into bursts."""
     groups: list[list[tuple[Event, Event | None]]] = []
     latest: dict[tuple[str, str, str], list[tuple[Event, Event | None]]] = {}
     for fault in line.trace.kind("fault"):
@@ -78,7 +74,7 @@ def _healed(line: Timeline, group: list[tuple[Event, Event | None]], fault: Even
 
 
 def toxic_bars(line: Timeline, found: list[Toxics]) -> list[Bar]:
-    """The same for the proxy's own lane."""
+    """Build a bar on the proxy's lane for each burst."""
     return [
         Bar(
             line.number[each.faults[0].n],
@@ -102,7 +98,7 @@ def _counted(faults: Iterable[Event]) -> str:
 
 
 def bands(line: Timeline, found: list[Toxics]) -> list[Band]:
-    """What a scenario did to links; toxics that no scenario told of make bands of their own."""
+    """Build a band for each scenario or simulator fault, and for each burst of toxics outside them."""
     told = [band for event in line.trace.kind("fault") if (band := _of_scenario(line, event)) is not None]
     for burst in found:
         if not any(_covers(band, burst) for band in told):
@@ -130,7 +126,7 @@ def _of_scenario(line: Timeline, event: Event) -> Band | None:
     if event.part("by").get("proxy") or kind in ("kill", "pause"):
         return None
     pairs = _pairs(line, args.get("links"))
-    groups = _groups(line, args.get("groups")) if kind != "cut" else ()  # one way: one of the groups is heard
+    groups = _groups(line, args.get("groups")) if kind != "cut" else ()  # a one-way cut is not a partition
     heal = line.heals.get(event.text("id"))
     end = line.us(heal) if heal is not None else line.end
     cut = bool(pairs or groups) and kind not in DISTURBED
@@ -168,10 +164,10 @@ def _groups(line: Timeline, groups: Any) -> tuple[tuple[int, ...], ...]:
 
 
 def _sides(line: Timeline, pairs: tuple[tuple[int, int], ...]) -> tuple[tuple[int, ...], ...]:
-    """The parts that replicas and agents fall into when all these links are gone; () if they stay one.
+    """Return the connected components of replicas and agents without these links, or () if there is only one.
 
-    A pair of replicas is apart only if both directions are cut; an agent has one link to each replica.
-    Agents that reach no replica are one part: they never talk to each other.
+    Two replicas are disconnected only if both directions are cut. An agent has a single link to each replica. Agents
+    that reach no replica are grouped into one component.
     """
     cut = set(pairs)
     kinds = [lane.kind for lane in line.lanes]
@@ -191,7 +187,7 @@ def _sides(line: Timeline, pairs: tuple[tuple[int, int], ...]) -> tuple[tuple[in
         parts.append(tuple(sorted(part)))
     lone = tuple(lane for part in parts if all(kinds[lane] == "agent" for lane in part) for lane in part)
     parts = [part for part in parts if part[0] not in lone] + ([lone] if lone else [])
-    parts.sort(key=len)  # the smaller side is the one cut off
+    parts.sort(key=len)  # the smaller side is the one that is cut off
     return tuple(parts) if len(parts) > 1 else ()
 
 
@@ -205,9 +201,9 @@ def _joined(kinds: list[str], cut: set[tuple[int, int]], a: int, b: int) -> bool
 
 
 def _label(line: Timeline, kind: str, sides: tuple[tuple[int, ...], ...], pairs: tuple[tuple[int, int], ...]) -> str:
-    """In words, as short as they can be."""
+    """Return a short label for a band."""
     if sides:
-        word = kind if kind == "flap" else "partition"  # that one comes and goes
+        word = kind if kind == "flap" else "partition"  # a flapping partition keeps its own name
         return f"{word} " + " | ".join(" ".join(line.lanes[lane].name for lane in side) for side in sides)
     named = [f"{line.lanes[a].name}→{line.lanes[b].name}" for a, b in pairs]
     shown = " ".join(named[:6]) + (f" +{len(named) - 6}" if len(named) > 6 else "")

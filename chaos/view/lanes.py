@@ -1,9 +1,3 @@
-"""Which lanes a run has, in which order, and the time axis they share.
-
-Owns: a lane's kind, the order of lanes, an event's place on the axis.  Must not know: what is
-drawn on a lane.
-"""
-
 from __future__ import annotations
 
 import re
@@ -14,7 +8,7 @@ from chaos.trace.events import Event, Trace
 
 KINDS = ("replica", "agent", "client", "proxy", "other")
 AXIS_US_MAX = 1 << 52
-"""Widest run that the page can show: every microsecond is exact in a double."""
+"""The longest run that the page can show with every microsecond exact in a double."""
 
 
 class Lane(Struct, frozen=True):
@@ -25,7 +19,7 @@ class Lane(Struct, frozen=True):
 
 
 def lanes_of(trace: Trace) -> list[Lane]:
-    """Replicas first, then agents, callers, proxies, the rest; each kind in natural order."""
+    """Return the lanes, ordered by kind (see `LANE_KINDS`) and then naturally by name."""
     kinds: dict[str, str] = {event.n: "other" for event in trace}
     for event in trace.kind("node"):
         if event.text("node") in kinds:
@@ -35,7 +29,8 @@ def lanes_of(trace: Trace) -> list[Lane]:
     for event in trace.kind("op"):
         kinds[event.n] = "client"
     for event in trace.kind("fault", "heal"):
-        if event.part("by").get("proxy") and kinds[event.n] != "client":  # a simulated scenario is both in one
+        # a simulated scenario is client and proxy in one
+        if event.part("by").get("proxy") and kinds[event.n] != "client":
             kinds[event.n] = "proxy"
     for event in trace.kind("meta"):
         if event.f.get("role") == "replica":
@@ -49,16 +44,16 @@ def lanes_of(trace: Trace) -> list[Lane]:
 
 
 def _natural(name: str) -> list[tuple[int, int, str]]:
-    """Sorts n2 before n10."""
+    """Return a sort key that puts n2 before n10."""
     parts = re.findall(r"[0-9]{1,15}|[^0-9]+|[0-9]+", name)
     return [(0, int(part), "") if part.isascii() and part.isdigit() else (1, 0, part) for part in parts]
 
 
 def axis(trace: Trace) -> list[int]:
-    """Every event's microseconds since the run's first, in the order of the trace.
+    """Return each event's time in microseconds since the start of the run, in trace order.
 
-    The hybrid clock decides, so a message never arrives before it was sent; the wall clock only
-    gives the microseconds within its millisecond.  Within one life time never runs backwards.
+    The hybrid clock gives the millisecond, so a message never arrives before it is sent. The wall clock adds the
+    microseconds. Time never runs backwards within an incarnation.
     """
     if not trace.events:
         return []

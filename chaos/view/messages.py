@@ -1,8 +1,3 @@
-"""Messages: which send met which receipt, and what became of the others.
-
-Owns: pairing by message id, a message's class and fate.  Must not know: the page.
-"""
-
 from __future__ import annotations
 
 from msgspec import Struct
@@ -16,7 +11,7 @@ CLASSES = ("election", "replication", "call", "session", "snapshot", "membership
 _WORDS = (
     ("vote", "election"),
     ("snapshot", "snapshot"),
-    ("founding", "membership"),
+    ("bootstrap", "membership"),
     ("join", "membership"),
     ("append", "replication"),
     ("heartbeat", "replication"),
@@ -27,10 +22,12 @@ _WORDS = (
 
 
 class Message(Struct, frozen=True):
-    """One message: positions of its events in the trace; `received` is -1 if nobody saw it arrive.
+    """One message, as the trace positions of its events.
 
-    `state`: delivered, dropped (somebody says so), or unseen (no receipt is in the trace).
-    `to`: the lane it went to; -1 if unknown.
+    Attributes:
+        received: -1 if no receive event exists.
+        to: The destination lane, or -1 if unknown.
+        state: `DELIVERED`, `DROPPED` (a `drop` event exists) or `UNSEEN` (neither).
     """
 
     sent: int
@@ -41,7 +38,7 @@ class Message(Struct, frozen=True):
 
 
 def class_of(type_: str) -> str:
-    """The class that a message type is coloured by; agents' session types are capitalised."""
+    """Return the colour class of a message type. Agent session types start with a capital letter."""
     if type_[:1].isupper() and not type_.startswith(("Snapshot", "Join")):
         return "session"
     lower = type_.lower()
@@ -49,7 +46,7 @@ def class_of(type_: str) -> str:
 
 
 def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
-    """Every message of the run, in the order of sending."""
+    """Pair send and receive events by message ID. Return the messages in send order."""
     numbers = {lane.name: number for number, lane in enumerate(lanes)}
     sends: dict[str, int] = {}
     receipts: dict[str, list[int]] = {}
@@ -84,7 +81,7 @@ def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
 
 
 def _addresses(trace: Trace, sends: dict[str, int], receipts: dict[str, list[int]]) -> dict[tuple[str, str], str]:
-    """(sender, address) → node: a sender that dials addresses is known by who received."""
+    """Map (sender, address) to the node that received the messages sent to that address."""
     homes: dict[tuple[str, str], str] = {}
     for id, sent in sends.items():
         if id in receipts:

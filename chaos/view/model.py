@@ -1,7 +1,4 @@
-"""From a run's events to what its page holds: compact, ordered, ready to draw.
-
-Owns: the layout of the page's data (version 1).  Must not know: HTML, files, how things look.
-"""
+"""Encode a trace as the compact, column-oriented JSON that the page's `data.js` reads (format version 1)."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ _TIME = re.compile(r"^ *[0-9.]+ s {2}")
 
 
 class Summary(Struct, frozen=True):
-    """What the page's title line counts."""
+    """The figures shown in the page header."""
 
     title: str
     scenarios: tuple[str, ...]
@@ -38,12 +35,12 @@ class Summary(Struct, frozen=True):
 
 
 def page_data(trace: Trace, story: Sequence[Sentence] = (), *, title: str = "trace") -> dict[str, Any]:
-    """Everything that the page of a run needs.
+    """Build the data for a run's page.
 
     Args:
-        trace: may be empty; its fields are not trusted.
-        story: sentences to show beside it; each opens at its first event.
-        title: name of the run.
+        trace: The trace. It may be empty, and its fields are untrusted.
+        story: Summary sentences to show beside the diagram.
+        title: The name of the run.
     """
     lanes = lanes_of(trace)
     placed = axis(trace)
@@ -98,7 +95,7 @@ def _messages(messages: list[Message]) -> dict[str, Any]:
 
 
 def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
-    """Columns; words are interned."""
+    """Encode bars as columns, with interned strings."""
     words: dict[str, int] = {}
     return {
         "lane": [bar.lane for bar in bars],
@@ -115,7 +112,7 @@ def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
 
 
 def _story(line: Timeline, sentences: Sequence[Sentence]) -> list[dict[str, Any]]:
-    """Sentences with the events they rest on; the time at their head becomes a place on the axis."""
+    """Encode the summary sentences, converting each time prefix to a position on the axis."""
     places = {event.ref: at for at, event in enumerate(line.trace.events)}
     found = []
     for sentence in sentences:

@@ -1,11 +1,7 @@
-"""One self-contained HTML file from a page's data.
+"""Assemble the HTML page from the template, style sheet, scripts and trace data.
 
-Owns: putting template, style, script and data together, and the page's security policy.
-Must not know: what the data means.
-
-A trace is untrusted.  Its data travels compressed and in base64, where no text can end a script
-or open a tag; the script puts text into the page as text only; and the policy allows exactly
-this style and this script, by hash, and no request to anywhere.
+Traces are untrusted. The data is gzipped and base64-encoded so that it cannot inject markup, and the scripts insert it
+only as text. The Content Security Policy allows just this style and script, by hash, and no network requests.
 """
 
 from __future__ import annotations
@@ -41,14 +37,14 @@ SCRIPTS = (
     "main.js",
 )
 EVENTS_MAX = 1_000_000
-"""A browser holds this many; longer runs are viewed in parts."""
+"""The most events that a browser handles well. View longer runs in parts."""
 
 
 def view_directory(directory: Path, out: Path) -> int:
-    """Write the page of a run's folder; returns the page's size in bytes.
+    """Write the page for a trace directory and return its size in bytes.
 
     Raises:
-        TraceUnreadable: the folder holds no readable trace, or too long a one.
+        TraceUnreadable: The trace is unreadable or has too many events.
         OSError: `out` cannot be written.
     """
     trace = read_trace(directory)
@@ -60,17 +56,17 @@ def view_directory(directory: Path, out: Path) -> int:
 
 
 def render(trace: Trace, *, title: str) -> str:
-    """The page of a run, as HTML; the same trace gives the same page."""
+    """Render a trace as HTML. The output is deterministic."""
     if len(trace.events) > EVENTS_MAX:
         raise TraceUnreadable(
-            f"{len(trace.events)} events are more than a page holds ({EVENTS_MAX})",
-            hint="view a part: copy the files of the processes or the roll-over parts of interest into a folder",
+            f"{len(trace.events)} events exceed the limit for one page ({EVENTS_MAX})",
+            hint="copy only the trace files of interest into another directory and view that",
         )
     return assemble(page_data(trace, explain_trace(trace), title=title), title=title)
 
 
 def assemble(data: dict[str, Any], *, title: str) -> str:
-    """Template, style, scripts and data as one document."""
+    """Combine the template, style sheet, scripts and data into one document."""
     assets = files("chaos.view") / "assets"
     style = (assets / "page.css").read_text(encoding="utf-8")
     parts = [(assets / name).read_text(encoding="utf-8") for name in SCRIPTS]
@@ -85,12 +81,12 @@ def assemble(data: dict[str, Any], *, title: str) -> str:
     }
     page = (assets / "page.html").read_text(encoding="utf-8")
     head, *rest = page.split("@@")
-    # the template alternates text and names, so no value is ever searched for names
+    # Splitting yields alternating text and placeholder names, so inserted values are never scanned for placeholders.
     return head + "".join(values[part] if place % 2 == 0 else part for place, part in enumerate(rest))
 
 
 def _policy(style: str, script: str) -> str:
-    """Nothing but this style and this script, and no request."""
+    """Return a Content Security Policy that allows only this style and script."""
     return (
         f"default-src 'none'; style-src 'sha256-{_digest(style)}'; script-src 'sha256-{_digest(script)}'; "
         "img-src data:; base-uri 'none'; form-action 'none'"

@@ -1,1 +1,1 @@
-"""The log store: what a replica must not forget, on a disk that may lie only by losing power."""
+"""Crash-safe storage of the Raft log, hard state and snapshots in a data directory."""

@@ -1,13 +1,3 @@
-"""Log and snapshots together: which of them make the state after a crash, and which may go.
-
-Owns: choosing the newest snapshot that the log goes on from, and the rule by which segments and old snapshots are
-removed.  Must not know: layouts of files, or when a snapshot is taken.
-
-The rule: two snapshots stay, and the log from the older one on.  If the newest is damaged, the state is made of
-the one before and the log; without any, of the whole log.  A log whose beginning no intact snapshot stands for is
-damaged beyond repair.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -23,11 +13,12 @@ SNAPSHOTS_KEPT = 2
 
 
 class Joined(Struct, frozen=True):
-    """What a store begins with.
+    """The recovered log combined with a snapshot.
 
     Attributes:
-        base, entries: the log; `base` is where the snapshot's writer cut it, or the snapshot itself.
-        superseded: the log on disk ends before the snapshot, or contradicts it: it must begin anew behind it.
+        base, entries: The log. `base` is the snapshot's compaction point, or the snapshot's own position.
+        superseded: The log on disk ends before the snapshot or conflicts with it, so it must restart after the
+            snapshot.
     """
 
     hard_state: HardState
@@ -38,10 +29,10 @@ class Joined(Struct, frozen=True):
 
 
 def join(log: Replay, held: Sequence[Snapshot]) -> Joined:
-    """Put the log together with the newest snapshot that it goes on from; `held` is sorted, newest first.
+    """Combine the log with the newest snapshot that it continues from. `snapshots` is sorted newest first.
 
     Raises:
-        StoreCorrupt: there is none, though the log's beginning is gone; or log and snapshot contradict each other.
+        StoreCorrupt: No snapshot covers the missing start of the log, or the log contradicts the snapshot.
     """
     for snapshot in held:
         if log.first and snapshot.index >= log.first - 1:
@@ -51,15 +42,15 @@ def join(log: Replay, held: Sequence[Snapshot]) -> Joined:
     if not log.whole:
         before = f"{segment_name(log.numbers[0] - 1)} is missing"
     else:
-        before = f"the log begins behind index {log.first - 1}"
-    raise corrupt(f"{before}, and no intact snapshot stands for what was there")
+        before = f"the log starts after index {log.first - 1}"
+    raise corrupt(f"{before}, and no intact snapshot covers the missing entries")
 
 
 def _join(log: Replay, snapshot: Snapshot) -> Joined:
     entries, header = log.entries, snapshot.header
-    position = snapshot.index - log.first + 1  # how many entries lie at or before the snapshot
+    position = snapshot.index - log.first + 1  # number of entries at or before the snapshot
     if position == 0 and log.base is not None and log.base != header.base:
-        raise corrupt(f"the log goes on from another snapshot of index {snapshot.index}")
+        raise corrupt(f"the log continues from a different snapshot at index {snapshot.index}")
     if position > len(entries) or (position and entries[position - 1].term != snapshot.term):
         hard_state = log.hard_state
         if hard_state.term < snapshot.term:
@@ -73,17 +64,20 @@ def _join(log: Replay, snapshot: Snapshot) -> Joined:
     for entry in kept[: snapshot.index - tail.index]:
         rolling = next_hash(rolling, entry)
     if rolling != header.base.prefix_hash:
-        raise corrupt(f"the log up to index {snapshot.index} is not the one that its snapshot stands for")
+        raise corrupt(f"the log up to index {snapshot.index} does not match its snapshot")
     return Joined(log.hard_state, tail, tuple(kept), snapshot, False)
 
 
 def kept(held: Sequence[Snapshot], began_index: int) -> Sequence[Snapshot]:
-    """Of these, newest first, the snapshots to keep; `began_index`: where the log on disk began anew."""
+    """Return the snapshots to keep, newest first. `reset_index` is where the log on disk was last restarted.
+
+    Two are kept, with the log from the older one on, so that a corrupt latest snapshot is survivable.
+    """
     return [snapshot for snapshot in held if snapshot.index >= began_index][:SNAPSHOTS_KEPT]
 
 
 def horizon(held: Sequence[Snapshot]) -> int:
-    """Up to which index nothing of the log is needed, when these snapshots (newest first) are kept."""
+    """Return the index up to which the log can be deleted, given the kept snapshots, newest first."""
     if len(held) < SNAPSHOTS_KEPT:
         return 0
     return min(held[0].header.tail.index, held[SNAPSHOTS_KEPT - 1].index)

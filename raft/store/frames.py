@@ -1,26 +1,3 @@
-"""One durable batch as bytes, and back.
-
-Owns: the layout of a frame and its checks.  Must not know: files, segments, or the disk.
-
-A frame is a fixed header, a MessagePack body ``[hard state, entries]`` (or ``[hard state, entries, base]``, where a
-snapshot replaces all that came before), and zeros up to a multiple of eight bytes.  All integers are little-endian:
-
-====== ====== =========================================================================
-offset bytes  meaning
-====== ====== =========================================================================
-0      4      magic ``SkF1``
-4      4      CRC32C of bytes 8..72: the header can be trusted without its body
-8      8      random id of the segment: bytes of another segment or inside an entry never fit
-16     8      sequence, from 1, one more than the frame before it
-24     32     first index, first term, last index, last term of the entries; 0 without any
-56     4      checksum of the frame before (0 for the very first): a chain over the whole log
-60     4      length of the body
-64     4      checksum: CRC32C of bytes 8..64 and the body
-68     4      reserved, zero
-72            body
-====== ====== =========================================================================
-"""
-
 from __future__ import annotations
 
 import struct
@@ -42,9 +19,9 @@ _U32 = struct.Struct("<I")
 
 
 class Body(Struct, frozen=True, array_like=True):
-    """The hard state after this frame, and the entries that replace the log from the first one's index on.
+    """A frame's payload: the new hard state, and entries that replace the log from the first one's index on.
 
-    With `base` the log before this frame is void; it begins anew behind `base`.
+    If `base` is set, all earlier entries are discarded and the log restarts after `base`.
     """
 
     hard_state: HardState
@@ -53,7 +30,7 @@ class Body(Struct, frozen=True, array_like=True):
 
 
 class Header(Struct, frozen=True):
-    """A header whose own checksum fits.  `length` counts the body's bytes."""
+    """A frame header with a valid checksum. `length` is the size of the body in bytes."""
 
     segment_id: int
     sequence: int
@@ -81,14 +58,16 @@ def frame_size(length: int) -> int:
 
 
 def encode_body(hard_state: HardState, entries: Sequence[Entry], base: Base | None = None) -> bytes:
-    """The body's bytes; the same for every segment and sequence."""
+    """Encode a frame body. It does not depend on the segment or sequence number."""
     return _encoder.encode((hard_state, entries) if base is None else (hard_state, entries, base))
 
 
 def encode_frame(
     body: bytes, *, segment_id: int, sequence: int, first: tuple[int, int], last: tuple[int, int], previous: int
 ) -> tuple[bytes, int]:
-    """A whole frame and its checksum; `first` and `last` are (index, term), (0, 0) without entries."""
+    """Return an encoded frame and its checksum. `first` and `last` are (index, term), or (0, 0) if it has no
+    entries.
+    """
     covered = _HEADER_WITHOUT_SUM.pack(segment_id, sequence, *first, *last, previous, len(body))
     checksum = google_crc32c.extend(google_crc32c.value(covered), body)
     header = covered + _U32.pack(checksum) + bytes(4)
@@ -116,13 +95,13 @@ def decode_body(data: bytes, offset: int, header: Header) -> Body | None:
         return None
     try:
         body = _decoder.decode(raw)
-    except UNREADABLE:  # bytes that nobody of us wrote, with a sum that fits
+    except UNREADABLE:  # the checksum matches, but Skerry did not write these bytes
         return None
     return body if _consistent(header, body.entries) else None
 
 
 def _consistent(header: Header, entries: Sequence[Entry]) -> bool:
-    """Whether the entries are contiguous, their terms never fall, and the header tells the same."""
+    """Return whether the entries are contiguous, have non-decreasing terms and match the header."""
     if not entries:
         return header.first_index == header.last_index == header.first_term == header.last_term == 0
     first, last = entries[0], entries[-1]

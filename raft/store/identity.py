@@ -1,11 +1,8 @@
-"""Whose data directory this is.
+"""The identity file of a data directory, and replacing a corrupt store with an empty one.
 
-Owns: the identity file, and the refusals that protect a vote from being cast twice:
-directories of another node or cluster, of a newer version, or copied.
-Must not know: segments and frames.
-
-The file is JSON for people, closed by a CRC32C.  It is written once, when a new store is
-complete; its presence says that the store may hold promises.
+The identity names the replica, cluster, store id and inode. Checking it rejects foreign and copied directories, which
+could otherwise cast a vote twice. The file is JSON with a CRC32C. It is written last when a store is created, so its
+presence means that the store may have voted or acknowledged entries.
 """
 
 from __future__ import annotations
@@ -26,9 +23,9 @@ _STORE_ID_BYTES = 16
 
 
 class Identity(Struct, frozen=True):
-    """Format version, node id, random store id, cluster name, and the directory's inode.
+    """The format version, replica id, random store id, cluster name and inode of a data directory.
 
-    `replaces` is the damaged store whose place this one took, "" for one that took nobody's.
+    `replaces` is the id of the corrupt store that this one replaced, or "".
     """
 
     format: int
@@ -40,7 +37,7 @@ class Identity(Struct, frozen=True):
     replaces: str = ""
 
     def seal(self) -> str:
-        """The checksum that belongs to the other fields."""
+        """Compute the checksum of the other fields."""
         fields = [str(self.format), self.node, self.store, self.cluster, self.inode]
         covered = "\n".join([*fields, self.replaces] if self.replaces else fields)
         return f"{google_crc32c.value(covered.encode()):08x}"
@@ -63,7 +60,7 @@ def new_identity(*, node: str, cluster: str, inode: str, dice: Dice, replaces: s
 
 
 def write_identity(disk: Disk, identity: Identity) -> None:
-    """Write the identity aside, then put it in place durably; raises OSError."""
+    """Write the identity file atomically and durably. Raises OSError."""
     file = disk.open(_NEW_NAME, create=True)
     try:
         file.write_at(0, msgspec.json.format(msgspec.json.encode(identity)) + b"\n")
@@ -97,30 +94,30 @@ def read_identity(disk: Disk) -> Identity | None:
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _damaged(f"it does not parse: {error}") from error
     if identity.crc32c != identity.seal():
-        raise _damaged("its checksum does not fit")
+        raise _damaged("checksum mismatch")
     return identity
 
 
 def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -> None:
-    """Refuse a directory that is not this replica's own; raises StoreForeign or StoreCloned."""
+    """Raise StoreForeign or StoreCloned unless the directory belongs to this replica."""
     if identity.cluster != cluster:
         raise StoreForeign(
             f"the data directory belongs to cluster {identity.cluster!r}, not to {cluster!r}",
-            hint="check cluster.name and replica.dir; each cluster needs directories of its own",
+            hint="check cluster.name and replica.data_dir; each cluster needs directories of its own",
             found=identity.cluster,
             expected=cluster,
         )
     if identity.node != node:
         raise StoreForeign(
             f"the data directory belongs to replica {identity.node!r}, not to {node!r}",
-            hint="check replica.id and replica.dir; each replica needs a directory of its own",
+            hint="check replica.id and replica.data_dir; each replica needs a directory of its own",
             found=identity.node,
             expected=node,
         )
     if identity.inode != inode:
         raise StoreCloned(
-            f"the data directory is a copy: it was made as {identity.inode} and is {inode}",
-            hint="a copy must not vote beside its original: use the original directory, or start with an empty one",
+            f"the data directory is a copy: it was created as inode {identity.inode} and is now {inode}",
+            hint="a copy could vote twice: use the original directory, or start with an empty one",
             found=identity.inode,
             expected=inode,
         )
@@ -128,7 +125,7 @@ def check_identity(identity: Identity, *, node: str, cluster: str, inode: str) -
 
 def _too_new(version: int) -> StoreTooNew:
     return StoreTooNew(
-        f"the data directory has format {version}; this program knows {FORMAT_VERSION}",
+        f"the data directory has format {version}; this version supports {FORMAT_VERSION}",
         hint="start the newer version of Skerry that wrote it",
         found=version,
         expected=FORMAT_VERSION,
@@ -138,5 +135,5 @@ def _too_new(version: int) -> StoreTooNew:
 def _damaged(why: str) -> StoreCorrupt:
     return StoreCorrupt(
         f"the identity file {IDENTITY_NAME} is damaged: {why}",
-        hint="this store does not vote any more; keep it for inspection and start with an empty directory",
+        hint="this store can no longer vote; keep it for inspection and start with an empty directory",
     )

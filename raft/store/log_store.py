@@ -1,11 +1,9 @@
-"""The log store: appends frames durably and hands back, after a crash, what was promised.
+"""`LogStore`, the write-ahead log: open a data directory, append durably and delete compacted segments.
 
-Owns: opening a data directory, one durable frame after another, segments to come, the
-reserve for a full disk.  Must not know: asyncio, elections, or what entries mean.
+`append` blocks and must be called from a single writer thread. `prepare_spare` blocks too and may run in another.
+Nothing is retried: after a failed write or sync the store is unusable until a restart recovers it.
 
-`append` blocks and belongs to one writer thread; `prepare_spare` blocks too and may run in
-another.  Nothing here is retried: after a failed write or sync the store is broken, and only a
-restart with its recovery may find out what the disk kept.
+`force_new_cluster` restarts a cluster from one store, after a restore or a permanent loss of quorum.
 """
 
 from __future__ import annotations
@@ -41,16 +39,16 @@ from raft.store.snapshots import SnapshotStore, is_snapshot_file
 FRAME_BODY_BYTES = 8 << 20
 """A batch with more bytes of entries than this becomes several frames."""
 ENTRY_OVERHEAD_BYTES = 32
-"""At most what an entry's encoding adds to its data."""
+"""Upper bound on the bytes that encoding adds to an entry's data."""
 FRAME_OVERHEAD_BYTES = FRAME_HEADER_BYTES + 128
-"""At most what a frame adds to its entries: header, hard state, padding."""
+"""Upper bound on the bytes that a frame adds to its entries: header, hard state and padding."""
 _RESERVE_SHARE = 64
 _RESERVE_BYTES_MIN = 4096
 _DIVERGED_NAME = "state-diverged"
 
 
 class RecoveredLog(Struct, frozen=True):
-    """What the store held when it was opened; what `raft.core.Recovered` is made of."""
+    """The hard state, log and snapshot found when the store was opened."""
 
     hard_state: HardState
     entries: tuple[Entry, ...]
@@ -59,19 +57,19 @@ class RecoveredLog(Struct, frozen=True):
 
 
 class LogStore:
-    """An open data directory.  Make it with `LogStore.open`.
+    """An open data directory. Create it with `LogStore.open`.
 
     Attributes:
-        store_id: 32 hex digits; the identity that votes.
-        replaces: the damaged store whose place this one took, at whatever start; "" for one that took nobody's.
-        retired: what was taken out of service at this very opening, if anything was.
-        recovered: hard state, snapshot and entries found at opening.
-        snapshots: the snapshot files.
-        hard_state, last_index, last_term: as of the last durable frame.
-        diverged: the state in the snapshots is not to be used, only log and vote are (see `mark_diverged`).
-        full: the last attempt to make room failed for lack of space.
-        torn_bytes: how much of a torn frame was cut at opening.
-        frames, bytes_written: counters since opening.
+        store_id: 32 hex digits that identify this store as a voter.
+        replaces: The id of the corrupt store that this one replaced, or "".
+        retired: The store retired during this `open`, if any.
+        recovered: The hard state, snapshot and entries found by `open`.
+        snapshots: The snapshot files.
+        hard_state, last_index, last_term: The values as of the last durable frame.
+        diverged: The snapshots hold a diverged state, so only the log and vote may be used.
+        full: The last attempt to create a segment failed for lack of space.
+        torn_bytes: Bytes that `open` erased because of a torn frame.
+        frames, bytes_written: Totals since `open`.
     """
 
     def __init__(
@@ -127,16 +125,16 @@ class LogStore:
         segment_bytes: int = SEGMENT_BYTES,
         retire_damaged: bool = False,
     ) -> LogStore:
-        """Lock the directory, check whose it is, recover the log; a directory without a store gets a new one.
+        """Lock the directory, check its identity and recover the log. Create a new store if there is none.
 
         Args:
-            segment_bytes: capacity of a full-grown segment; small ones suit tests.
-            retire_damaged: put an empty store with an id of its own in a damaged one's place (see `retired`).
+            segment_bytes: Maximum segment size. Tests use small values.
+            retire_damaged: Replace a corrupt store with an empty one that has a new id (see `retired`).
 
         Raises:
-            StoreLocked, StoreTooNew, StoreForeign, StoreCloned, DiskFull: as they say.
-            StoreCorrupt: it is damaged, and not to be replaced.
-            StoreError: the disk failed.
+            StoreLocked, StoreTooNew, StoreForeign, StoreCloned, DiskFull: See `raft.errors`.
+            StoreCorrupt: The store is corrupt and `retire_damaged` is False.
+            StoreError: The disk failed.
         """
         disk.lock()
         try:
@@ -163,34 +161,34 @@ class LogStore:
         if identity is None:
             identity = _found_store(disk, node_id, cluster_name, dice, segment_bytes)
         check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())
-        disk.sync_directory()  # names seen here may have been visible only
+        disk.sync_directory()  # the names listed here may not be durable yet
         found = replay(disk, identity.store)
         snapshots = SnapshotStore.open(disk)
         joined = join(found, snapshots.held)
         store = cls(disk, identity, found, joined, snapshots, dice=dice, segment_bytes=segment_bytes)
-        if joined.superseded:  # it was complete, and the power went before the log could say so
+        if joined.superseded:  # a crash came between receiving a snapshot and resetting the log
             store.append(joined.hard_state, (), joined.base)
         return store
 
-    # -- room --------------------------------------------------------------------------------
+    # -- preallocation --
 
     @property
     def needs_spare(self) -> bool:
-        """Whether `prepare_spare` should be called, from another thread than the event loop's."""
+        """Whether `prepare_spare` should be called in a background thread."""
         return not self._spares and self._broken is None
 
     @property
     def headroom_bytes(self) -> int:
-        """Allocated bytes that proposals may use; the reserve for terms and votes is not among them."""
+        """Allocated bytes available to proposals, excluding the reserve for terms and votes."""
         spares = self._spares
         segment = spares[-1] if spares else self._live
         return max(0, segment.room_bytes - self._reserve_bytes(segment))
 
     def prepare_spare(self) -> None:
-        """Make the next segment, unless there is one; sets or clears `full`.
+        """Create the next segment if there is no spare, and update `full`.
 
         Raises:
-            StoreError: the disk failed in another way than by being full.
+            StoreError: The disk failed for a reason other than being full.
         """
         with self._making:
             if self._spares or self._closing:
@@ -203,20 +201,20 @@ class LogStore:
                 return
 
     def interrupt(self) -> None:
-        """Have a running `prepare_spare` end soon and later ones do nothing: the store will be closed."""
+        """Cancel a running `prepare_spare` and disable later calls, because the store is closing."""
         self._closing = True
 
     # -- writing -----------------------------------------------------------------------------
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], base: Base | None = None) -> int:
-        """Make `hard_state` (None: unchanged) and `entries` durable; returns the bytes written.
+        """Durably write `hard_state` (None: unchanged) and `entries`, and return the bytes written.
 
-        The entries replace the log from the first one's index on.  With `base`, a durable snapshot's position, the
-        whole log is given up and begins anew behind it.
+        The entries replace the log from the first one's index on. If `base`, the position of a durable snapshot, is
+        given, the whole log is discarded and restarts after it.
 
         Raises:
-            StoreError: the disk failed; the store cannot be used any more.
-            DiskFull: no segment could be made; nothing of this frame was written.
+            StoreError: The disk failed, and the store is now unusable.
+            DiskFull: No segment could be created, and the frame was not written.
         """
         if self._broken is not None:
             raise self._broken
@@ -231,9 +229,9 @@ class LogStore:
         return written
 
     def tidy(self, needed: Iterable[SnapshotId] = ()) -> int:
-        """Remove what the snapshots made unnecessary, but for those `needed`; returns how many segments went.
+        """Delete obsolete segments and snapshots, except `needed`, and return the number of segments deleted.
 
-        Blocks; belongs into a thread.  Raises OSError.
+        Blocks, so call it in a background thread. Raises OSError.
         """
         keep = kept(self.snapshots.held, self._began_index)
         self.snapshots.remove([*[snapshot.id for snapshot in keep], *needed])
@@ -245,7 +243,7 @@ class LogStore:
         return removed
 
     def mark_diverged(self, diverged: bool) -> None:
-        """Note durably that the snapshots' state is wrong, or that it has been replaced.  Blocks; raises OSError."""
+        """Durably set or clear the marker that the snapshots hold a diverged state. Blocks; raises OSError."""
         if diverged:
             file = self._disk.open(_DIVERGED_NAME, create=True)
             file.sync()
@@ -256,24 +254,27 @@ class LogStore:
         self.diverged = diverged
 
     def _unneeded(self, upto: int) -> int | None:
-        """The oldest segment, if it holds nothing behind `upto`, nor the last frame: that has term and vote."""
+        """Pop the oldest segment if it has no entries after `upto`.
+
+        The segment with the last frame is always kept, because that frame holds the term and vote.
+        """
         with self._moving:
             if not self._past or self._past[0][1] > upto or self._live.end <= HEADER_BYTES:
                 return None
             return self._past.pop(0)[0]
 
     def close(self) -> None:
-        """Release segments and directory; what `append` returned from is durable already."""
+        """Close the segments and the directory. Completed appends are already durable."""
         self.snapshots.close()
         for segment in (self._live, *self._spares):
             segment.close()
         self._disk.close()
 
     def _check(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Assert what recovery will insist on."""
+        """Assert the invariants that recovery will check."""
         before = self.hard_state
         if hard_state is not None:
-            assert hard_state.term >= before.term, "a term is never taken back"
+            assert hard_state.term >= before.term, "the term must not decrease"
             same_term = hard_state.term == before.term
             assert not same_term or before.voted_for in (None, hard_state.voted_for), "a vote is never changed"
         if entries:
@@ -314,7 +315,7 @@ class LogStore:
         return len(frame)
 
     def _next_segment(self, size: int) -> None:
-        """Go on in the first spare that holds `size` bytes; make one if there is none."""
+        """Switch to the first spare segment that has `size` free bytes, creating one if needed."""
         with self._making:
             passed = [(self._live.number, self._highest)]
             while self._spares and self._spares[0].room_bytes < size:
@@ -361,7 +362,7 @@ def _end(joined: Joined) -> tuple[int, int]:
 
 
 def _parts(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
-    """The entries of one frame after another; one empty part when there are none."""
+    """Split the entries into one group per frame. Yields one empty group if there are no entries."""
     start = held = 0
     for position, entry in enumerate(entries):
         size = len(entry.data) + ENTRY_OVERHEAD_BYTES
@@ -373,13 +374,13 @@ def _parts(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
 
 
 def _found_store(disk: Disk, node_id: str, cluster_name: str, dice: Dice, segment_bytes: int) -> Identity:
-    """Make a new store: the first segment, then the identity, whose presence completes it."""
+    """Create a new store: first a segment, then the identity file that marks the store as complete."""
     if has_frames(disk) or any(is_snapshot_file(name) for name in disk.names()):
         raise StoreCorrupt(
             "there is a log but no identity file in the data directory",
-            hint="this store does not vote any more; keep it for inspection and start with an empty directory",
+            hint="this store can no longer vote; keep it for inspection and start with an empty directory",
         )
-    for name in disk.names():  # a store whose making was interrupted: nobody relied on it yet
+    for name in disk.names():  # left by an interrupted creation, and never used
         if segment_number(name) is not None:
             disk.remove(name)
     identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), dice=dice)
@@ -392,6 +393,4 @@ def _found_store(disk: Disk, node_id: str, cluster_name: str, dice: Dice, segmen
 def _disk_failed(what: str, error: OSError) -> StoreError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StoreError(f"{what}: {error.strerror}", hint="free space on the disk of the data directory")
-    return StoreError(
-        f"{what}: {error}", hint="it is never retried, the disk may have lost data: check it, then restart the replica"
-    )
+    return StoreError(f"{what}: {error}", hint="the disk may have lost data: check it, then restart the replica")

@@ -1,18 +1,11 @@
-"""What the segments say after a crash, and whether to believe them.
+"""Crash recovery: replay the log segments, repair a torn last write and pick the snapshot to start from.
 
-Owns: reading the log back, the torn-tail rule, its repair.
-Must not know: identity, writing new frames, or consensus.
+Frame n+1 is written only after frame n is synced, so only the last frame can be incomplete. A damaged frame with no
+later frame after it was never acknowledged, and is erased. Any other damage may affect acknowledged data and raises
+`StoreCorrupt`.
 
-The rule (DESIGN.md §3, Log store): frame n+1 is only ever written after frame n's sync
-returned, so at most the last frame can be incomplete.  A damaged frame with nothing valid
-of a higher sequence after it is torn and was never acknowledged: it is cut.  Any other
-damage touches promises already given: the store is retired with `StoreCorrupt`.
-
-The last intact frame is written again and synced: after a failed sync it may have been
-read from the page cache alone.
-
-Segments at the front may be gone, because snapshots stand for their entries; whether they really do is judged
-where the log is put together with the snapshots (`compaction`).
+The last intact frame is rewritten and synced, because after a failed sync it may exist only in the page cache. Leading
+segments may be missing if an intact snapshot covers their entries.
 """
 
 from __future__ import annotations
@@ -29,18 +22,19 @@ _ZEROS = bytes(_CHUNK_BYTES)
 
 
 class Replay:
-    """The log while it is read back.
+    """The state built up while replaying the log.
 
     Attributes:
-        hard_state, entries: as after the last intact frame.
-        first: index of the first of `entries`; 0 while none was found in a log whose front is gone.
-        base: the snapshot's position behind which the log began anew, if it did.
-        sequence, checksum: of the last intact frame; 0 before the first.
-        live: where writing goes on.
-        leftovers, numbers: of segments that were being removed, and of those that make the log.
-        highest: number of each segment before `live` → no entry in it that still counts has a higher index.
-        spares: empty segments after it, in order.
-        torn_bytes: how much of a torn frame was cut, 0 after a clean stop.
+        hard_state, entries: The values after the last intact frame.
+        first: Index of the first of `entries`; 0 if leading segments are missing and no entry was read yet.
+        base: The snapshot position after which the log was restarted, if any.
+        sequence, checksum: Those of the last intact frame; 0 before the first.
+        live: The segment in which writing continues.
+        spares: The empty segments after `live`, in order.
+        numbers: Numbers of the segments that form the log.
+        leftovers: Numbers of the segments whose deletion was interrupted.
+        highest: Maps a segment number to an upper bound on the indexes of its valid entries.
+        torn_bytes: Bytes erased because of a torn frame; 0 after a clean shutdown.
     """
 
     def __init__(self) -> None:
@@ -61,18 +55,18 @@ class Replay:
         self.numbers: list[int] = []
 
     def front_is_gone(self) -> None:
-        """The first segment is not there: its entries, and where the chain of frames begins, are not known."""
+        """Record that segment 1 was deleted, so the first index and the start of the checksum chain are unknown."""
         self.whole, self.first = False, 0
 
     def take(self, header: Header, body: Body, segment: int, where: str) -> None:
-        """Replay one intact frame; raises StoreCorrupt when it cannot follow what came before."""
+        """Replay one intact frame. Raises StoreCorrupt if it is inconsistent with the earlier frames."""
         begins = not self.whole and self.sequence == 0
         if not begins and (header.sequence != self.sequence + 1 or header.previous != self.checksum):
             raise corrupt(f"{where} does not continue the chain (sequence {header.sequence} after {self.sequence})")
         before, after = self.hard_state, body.hard_state
         changed_vote = after.term == before.term and before.voted_for not in (None, after.voted_for)
         if after.term < before.term or changed_vote:
-            raise corrupt(f"{where} takes back term {before.term} or its vote")
+            raise corrupt(f"{where} reverts term {before.term} or its vote")
         if body.base is not None:
             self.entries, self.base, self.first = [], body.base, body.base.index + 1
             self.highest = {}
@@ -86,7 +80,7 @@ class Replay:
     def _take_entries(self, header: Header, body: Body, where: str) -> None:
         if header.first_index < self.first or not self.first:
             if self.whole or self.base is not None:
-                raise corrupt(f"{where} takes back what a snapshot stands for")
+                raise corrupt(f"{where} overwrites entries that a snapshot covers")
             self.entries, self.first = [], header.first_index
         keep = header.first_index - self.first
         if keep > len(self.entries):
@@ -111,7 +105,7 @@ class _Place(Struct):
 
 
 class _Stop(Struct):
-    """Reading of one segment ended at `offset`; `dirty` when what follows is not all zeros."""
+    """Where reading a segment stopped. `dirty` means that non-zero bytes follow."""
 
     segment: Segment
     offset: int
@@ -119,11 +113,11 @@ class _Stop(Struct):
 
 
 def replay(disk: Disk, store_id: str) -> Replay:
-    """Read, judge and repair the log.
+    """Read, validate and repair the log.
 
     Raises:
-        StoreCorrupt, StoreTooNew: it must not be used.
-        OSError: the disk failed.
+        StoreCorrupt, StoreTooNew: The log must not be used.
+        OSError: The disk failed.
     """
     result = Replay()
     try:
@@ -141,7 +135,7 @@ def replay(disk: Disk, store_id: str) -> Replay:
 
 
 def has_frames(disk: Disk) -> bool:
-    """Whether any segment holds anything but its header: promises that need an identity."""
+    """Return whether any segment contains data after its header."""
     for name in disk.names():
         if segment_number(name) is None:
             continue
@@ -157,7 +151,7 @@ def has_frames(disk: Disk) -> bool:
 
 
 def _open_all(disk: Disk, store_id: str, result: Replay) -> list[Segment]:
-    """Open the segments: an unbroken run up to the highest number; what lies before it was being removed."""
+    """Open the consecutively numbered segments that end at the highest number. Earlier ones were being deleted."""
     numbers = sorted(number for name in disk.names() if (number := segment_number(name)) is not None)
     if not numbers:
         raise corrupt(f"{segment_name(1)} is missing")
@@ -172,7 +166,7 @@ def _open_all(disk: Disk, store_id: str, result: Replay) -> list[Segment]:
 
 
 def _read_segment(result: Replay, segment: Segment, *, after_damage: bool) -> _Stop:
-    """Replay the intact frames of one segment; judge what stands where the next one should."""
+    """Replay a segment's intact frames and check the bytes that follow them."""
     data = segment.file.read_at(0, segment.capacity)
     offset = HEADER_BYTES
     while not after_damage and (header := decode_header(data, offset)) is not None:
@@ -193,7 +187,7 @@ def _read_segment(result: Replay, segment: Segment, *, after_damage: bool) -> _S
 
 
 def _refuse_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
-    """The damaged frame `sequence` stands at `offset`: raise StoreCorrupt if anything was written after it."""
+    """Raise StoreCorrupt if anything was written after the damaged frame `sequence` at `offset`."""
     where = f"segment {segment.number} at byte {offset}"
     header = decode_header(data, offset)
     if header is not None and not _all_zero(data[offset + header.size :]):
@@ -207,7 +201,7 @@ def _refuse_unless_torn(data: bytes, offset: int, segment: Segment, sequence: in
 
 
 def _settle(result: Replay, dirty: _Stop | None) -> None:
-    """Choose the live segment, cut the torn frame, make the last intact one durable again."""
+    """Choose the live segment, erase any torn frame and sync the last intact frame again."""
     written = [segment for segment in result.segments if segment.end > HEADER_BYTES]
     live = dirty.segment if dirty is not None else (written[-1] if written else result.segments[0])
     result.live = live
@@ -226,7 +220,7 @@ def _settle(result: Replay, dirty: _Stop | None) -> None:
 
 
 def _zero_from(segment: Segment, offset: int) -> int:
-    """Zero and sync everything from `offset` on; returns how many bytes had to be."""
+    """Zero and sync the segment from `offset` on, and return the number of bytes overwritten."""
     cut = 0
     for start in range(offset, segment.capacity, _CHUNK_BYTES):
         length = min(_CHUNK_BYTES, segment.capacity - start)

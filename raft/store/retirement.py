@@ -1,17 +1,3 @@
-"""Taking a damaged store out of service, and putting an empty one in its place.
-
-Owns: what is moved where, in which order, so that a crash in between is finished at the next start.
-Must not know: what is damaged, or how the new store comes into the cluster.
-
-The damaged store may have forgotten votes and acknowledgements, so it must never speak again, and what is readable of
-it helps nobody vote: its files go to ``retired-<store id>/`` as they are, for inspection.  The new store has an id of
-its own and says in its identity whose place it took: such a store never helps to found a cluster.
-
-Order: files aside, synced; a first segment for the new store; its identity, which replaces the old one in one rename
-and completes it.  Until then the old identity stands over a log that is missing or another store's, which is damage
-again.
-"""
-
 from __future__ import annotations
 
 from msgspec import Struct
@@ -23,7 +9,7 @@ from raft.store.segments import create_segment, planned_bytes
 
 
 class Retirement(Struct, frozen=True):
-    """A store was taken out of service at this opening: its id, the sub-directory with its files, and why."""
+    """A store retired at startup: its id, the subdirectory that holds its files, and the reason."""
 
     store: str
     folder: str
@@ -33,14 +19,17 @@ class Retirement(Struct, frozen=True):
 def retire(
     disk: Disk, damage: StoreCorrupt, *, node_id: str, cluster_name: str, dice: Dice, segment_bytes: int
 ) -> Retirement:
-    """Move everything of the damaged store aside and make a new, empty one.
+    """Move a corrupt store's files to ``retired-<store id>/`` and create an empty store with a new id.
+
+    The corrupt store may have lost votes and acknowledgements, so its id must never be used again. The new identity is
+    written last. After a crash before that point the directory still looks corrupt, so the next start retires it again.
 
     Raises:
-        StoreForeign, StoreCloned: it is not this replica's to retire.
-        DiskFull, StoreError, OSError: the new one could not be made; the next start goes on.
+        StoreForeign, StoreCloned: The directory does not belong to this replica.
+        DiskFull, StoreError, OSError: The new store could not be created. The next start retries.
     """
     identity = _readable_identity(disk)
-    if identity is None:  # without one the next step, interrupted, would leave what looks like a new directory
+    if identity is None:  # otherwise a crash below would leave what looks like a new directory
         identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), dice=dice, replaces="unknown")
         write_identity(disk, identity)
     check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())

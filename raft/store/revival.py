@@ -1,15 +1,3 @@
-"""A store begins a new generation of its cluster, alone: after a restore, and when the quorum is lost for good.
-
-Owns: what such a store holds, and why nothing of the earlier generation is mixed with it.
-Must not know: where the state comes from, or what its bytes mean.
-
-The state becomes a snapshot at an index above all that the earlier generation can have given out: microseconds of
-Unix time, which a log reaches only with a million entries a second.  So indexes go on rising for everybody outside
-who compares them (nodes' registrations, fencing tokens, event streams), whatever was written after the backup or is
-lost with the others' disks.  The configuration in the snapshot names this store alone; links refuse every hello of the
-earlier generation, whose own members may still be a majority among themselves.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -24,7 +12,7 @@ from raft.store.log_store import LogStore
 
 
 class Ancestry(Struct, frozen=True):
-    """The end of the earlier generation, as far as it is known here."""
+    """The last known configuration and log position of the previous cluster generation."""
 
     configuration: Configuration
     end: Base
@@ -33,17 +21,21 @@ class Ancestry(Struct, frozen=True):
 def revive(
     store: LogStore, node: str, ancestry: Ancestry, freeze_at: Callable[[int, int], Frozen], wall_us: int
 ) -> Configuration:
-    """Make `store` the only voter of a new generation; returns its configuration.
+    """Make `store` the only voter of a new cluster generation, and return its configuration.
+
+    The state is written as a snapshot whose index is the Unix time in microseconds. That exceeds every index the
+    previous generation can have issued, so fencing tokens and event stream positions keep increasing even if later
+    writes were lost. Replicas of the previous generation are rejected at the handshake.
 
     Args:
-        store: open, and nobody else's.
-        node: the replica's id.
-        ancestry: what comes before.
-        freeze_at: the state, brought forward to an index and a term.
+        store: An open store that is not otherwise in use.
+        node: This replica's id.
+        previous: Where the previous generation ended.
+        freeze_at: Returns the state, advanced to the given index and term.
         wall_us: Unix time in microseconds.
 
     Raises:
-        StoreError, OSError: the disk failed; the next attempt begins anew.
+        StoreError, OSError: The disk failed. The call can be repeated.
     """
     before, end = ancestry.configuration, ancestry.end
     term = max(end.term, store.hard_state.term) + 1
@@ -61,7 +53,7 @@ def revive(
         store.snapshots.write(header, frozen.chunks())
     except OSError as error:
         raise StoreError(
-            f"the new snapshot could not be written: {error}", hint="check the disk, and repeat"
+            f"the new snapshot could not be written: {error}", hint="check the disk, then retry"
         ) from error
     finally:
         frozen.release()

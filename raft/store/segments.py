@@ -1,12 +1,26 @@
-"""Segment files: zero-filled ahead, written front to back, never reused.
+"""The on-disk format of the write-ahead log: segment files and the frames in them.
 
-Owns: file names, the segment header, filling ahead, where the next frame goes.
-Must not know: what frames say, or recovery's judgement.
+A segment is zero-filled under a temporary name, synced and then renamed. Overwriting allocated blocks makes `fdatasync`
+20 to 33 % faster than growing a file, and a short file proves truncation. The first 512 bytes hold the segment header.
+Segments are never reused.
 
-A segment is made aside, filled with zeros to its whole capacity, synced and only then
-renamed into place: its frames overwrite allocated blocks (a fifth to a third less time
-per `fdatasync` than a growing file), and a file shorter than its capacity has been cut.
-The first 512 bytes hold the header; a random id ties frames to their segment.
+A frame holds one durable batch: a fixed header, a MessagePack body ``[hard state, entries]`` or ``[hard state, entries,
+base]``, and zero padding to a multiple of eight bytes. Integers are little-endian:
+
+====== ====== =========================================================================
+offset bytes  meaning
+====== ====== =========================================================================
+0      4      magic ``SkF1``
+4      4      CRC32C of bytes 8..72, so the header can be verified without the body
+8      8      random segment id, so foreign bytes are never mistaken for a frame
+16     8      sequence number, counting from 1
+24     32     first index, first term, last index, last term; all 0 without entries
+56     4      checksum of the previous frame (0 for the first), chaining the whole log
+60     4      length of the body
+64     4      checksum: CRC32C of bytes 8..64 and the body
+68     4      reserved, zero
+72            body
+====== ====== =========================================================================
 """
 
 from __future__ import annotations
@@ -55,13 +69,13 @@ def planned_bytes(number: int, segment_bytes: int) -> int:
 
 
 class Segment:
-    """One open segment.
+    """An open segment file.
 
     Attributes:
-        number: place in the log, from 1.
-        id: random; repeated in every frame.
-        capacity: bytes of the whole file.
-        end: offset of the next frame.
+        number: Position in the log, from 1.
+        id: Random id, repeated in every frame.
+        capacity: Size of the file in bytes.
+        end: Offset of the next frame.
     """
 
     def __init__(self, file: File, *, number: int, segment_id: int, capacity: int) -> None:
@@ -89,7 +103,7 @@ class Segment:
 
 
 class FillInterrupted(Exception):
-    """A segment that nobody needs any more was not finished."""
+    """Creating a segment was cancelled before it finished."""
 
 
 def _always() -> bool:
@@ -99,15 +113,17 @@ def _always() -> bool:
 def create_segment(
     disk: Disk, *, number: int, capacity: int, store_id: str, dice: Dice, wanted: Callable[[], bool] = _always
 ) -> Segment:
-    """Make a segment aside, fill it with zeros, sync it, put it in place.
+    """Create a zero-filled segment under a temporary name, sync it and rename it into place.
+
+    On failure the partial file is removed.
 
     Args:
-        wanted: asked between chunks.
+        should_continue: Checked between chunks.
 
     Raises:
-        FillInterrupted: it is not wanted any more; what was begun is removed again.
-        DiskFull: there is no room; what was begun is removed again.
-        StoreError: anything else failed.
+        FillInterrupted: `should_continue` returned False.
+        DiskFull: There is no space.
+        StoreError: Any other disk error.
     """
     name, new_name = segment_name(number), f"log-{number:016d}{_NEW_SUFFIX}"
     segment_id = int.from_bytes(dice.token(_ID_BYTES), "little")
@@ -126,10 +142,10 @@ def create_segment(
         _abandon(disk, file, new_name)
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise DiskFull(
-                f"no room for a log segment of {capacity} bytes", hint="free space on the disk of the data directory"
+                f"no space for a log segment of {capacity} bytes", hint="free space on the disk of the data directory"
             ) from error
         raise StoreError(
-            f"log segment {name} could not be made: {error}", hint="check the disk of the data directory"
+            f"log segment {name} could not be created: {error}", hint="check the disk of the data directory"
         ) from error
     return Segment(file, number=number, segment_id=segment_id, capacity=capacity)
 
@@ -138,8 +154,8 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
     """Open an existing segment and check its header and length.
 
     Raises:
-        StoreCorrupt, StoreTooNew: it is not what was written.
-        OSError: it cannot be read.
+        StoreCorrupt, StoreTooNew: The file is damaged or has a newer format.
+        OSError: It cannot be read.
     """
     file = disk.open(name)
     try:
@@ -150,7 +166,7 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
         version, number, segment_id, capacity, owner = _HEADER.unpack_from(raw, 8)
         if version > FORMAT_VERSION:
             raise StoreTooNew(
-                f"{name} has format {version}; this program knows {FORMAT_VERSION}",
+                f"{name} has format {version}; this version supports {FORMAT_VERSION}",
                 hint="start the newer version of Skerry that wrote it",
             )
         if segment_name(number) != name or owner.hex() != store_id:
@@ -164,7 +180,7 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
 
 
 def corrupt(why: str) -> StoreCorrupt:
-    """The error of a log that is damaged beyond a torn tail."""
+    """Return the error for log damage that is not just a torn last write."""
     return StoreCorrupt(
         f"the log is damaged beyond a torn tail: {why}",
         hint="this store is retired and never votes again; keep it for inspection, start the replica with an empty"
@@ -178,7 +194,7 @@ def _header(number: int, segment_id: int, capacity: int, store_id: str) -> bytes
 
 
 def _fill(file: File, header: bytes, capacity: int, wanted: Callable[[], bool]) -> None:
-    """Write header and zeros in chunks, each synced, so that no sync of the live segment waits for all of them."""
+    """Write the header and zeros, syncing each chunk so that the live segment's syncs are not delayed."""
     file.write_at(0, header + bytes(min(_FILL_CHUNK_BYTES, capacity) - len(header)))
     file.sync()
     zeros = bytes(_FILL_CHUNK_BYTES)
@@ -190,7 +206,7 @@ def _fill(file: File, header: bytes, capacity: int, wanted: Callable[[], bool]) 
 
 
 def _abandon(disk: Disk, file: File | None, name: str) -> None:
-    """Remove what was begun, so that it does not hold the space; the error at hand matters more than one here."""
+    """Remove a partial segment. Errors are ignored so that the original error is reported."""
     try:
         if file is not None:
             file.close()

@@ -1,20 +1,17 @@
-"""Snapshot files: written aside, synced, renamed, checked before anything is believed.
+"""Snapshot files: write them atomically, receive them in chunks and verify them when reading.
 
-Owns: the layout of a snapshot file, writing an own one, putting a received one together, reading both.
-Must not know: what the state's bytes mean, the log, or who asks for pieces.
-
-All integers are little-endian:
+Integers are little-endian:
 
 ======== ==========================================================================================
 part     content
 ======== ==========================================================================================
 prelude  magic ``SkSn``, format, length and CRC32C of the header, the header (`SnapshotHeader`)
-records  length (1 to 256 KiB), CRC32C and bytes of the state, again and again
+records  repeated: length (1 byte to 256 KiB), CRC32C and state bytes
 trailer  length 0, CRC32C of everything before it (the file's checksum), magic ``SkSe``
 ======== ==========================================================================================
 
-A file under its final name is complete and durable; ``.new`` (being written) and ``.part`` (being received) are not.
-A part is checked record by record when its reception goes on after a restart: only what is intact counts.
+A file with its final name is complete and durable. ``.new`` files are being written and ``.part`` files are being
+received. After a restart, receiving resumes after the last intact record.
 """
 
 from __future__ import annotations
@@ -32,10 +29,10 @@ from raft.protocols import Disk, File
 
 FORMAT_VERSION = 1
 RECORD_BYTES_MAX = 256 << 10
-"""State bytes in one record; larger pieces of the state machine are cut."""
+"""Maximum state bytes per record. Larger chunks are split."""
 HEADER_BYTES_MAX = 1 << 20
 SYNC_EVERY_BYTES = 1 << 20
-"""So often a file is synced while it grows: the log's own syncs never wait for more than this."""
+"""A growing file is synced at this interval, so that log syncs never wait behind more data than this."""
 
 _PRELUDE = struct.Struct("<4sIII")
 _RECORD = struct.Struct("<II")
@@ -48,7 +45,7 @@ _decoder = msgspec.msgpack.Decoder(SnapshotHeader)
 
 
 class SnapshotDamaged(StoreCorrupt):
-    """A snapshot file is not what was written."""
+    """A snapshot file is corrupt or missing."""
 
 
 def is_snapshot_file(name: str) -> bool:
@@ -57,14 +54,14 @@ def is_snapshot_file(name: str) -> bool:
 
 
 def file_name(snapshot: SnapshotId, suffix: str = _SUFFIX) -> str:
-    """Names sort like indexes."""
+    """Return a snapshot's file name. Names sort by index."""
     return (
         f"{_PREFIX}{snapshot.index:016d}-{snapshot.term:016d}-{snapshot.size_bytes:x}-{snapshot.checksum:08x}{suffix}"
     )
 
 
 class _Growing:
-    """A file that grows by records, synced now and then."""
+    """Append to a file, keeping a running checksum and syncing periodically."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -100,12 +97,12 @@ def write_file(file: File, header: SnapshotHeader, chunks: Iterable[bytes]) -> S
 
 
 class Reader:
-    """Reads a file front to back and checks it.
+    """Read and verify a snapshot file sequentially.
 
     Attributes:
-        header: what the file says of itself.
-        offset: how much of it is intact.
-        snapshot: all of that, once `records` has come to its end.
+        header: The snapshot's metadata.
+        offset: Number of bytes verified so far.
+        snapshot: The verified snapshot, set once `records` is exhausted.
     """
 
     def __init__(self, file: File, name: str) -> None:
@@ -117,7 +114,7 @@ class Reader:
         self.snapshot: Snapshot | None = None
 
     def records(self) -> Iterator[bytes]:
-        """The state's bytes; `snapshot` is set after the last of them.  Raises SnapshotDamaged."""
+        """Yield the state bytes record by record, then set `snapshot`. Raises SnapshotDamaged."""
         while True:
             length, checksum = _RECORD.unpack(self._peek(self.offset, _RECORD.size))
             if length == 0:
@@ -128,20 +125,20 @@ class Reader:
             raw = self._peek(self.offset, _RECORD.size + length)
             data = raw[_RECORD.size :]
             if google_crc32c.value(data) != checksum:
-                raise self._damaged("the checksum of a record does not fit")
+                raise self._damaged("record checksum mismatch")
             self._took(raw)
             yield data
 
     def _read_header(self) -> SnapshotHeader:
         magic, version, length, checksum = _PRELUDE.unpack(self._peek(0, _PRELUDE.size))
         if magic != _MAGIC or length > HEADER_BYTES_MAX:
-            raise self._damaged("it does not begin like a snapshot")
+            raise self._damaged("invalid magic number or header length")
         raw = self._peek(0, _PRELUDE.size + length)
         if google_crc32c.value(raw[_PRELUDE.size :]) != checksum:
-            raise self._damaged("the checksum of its header does not fit")
+            raise self._damaged("header checksum mismatch")
         if version > FORMAT_VERSION:
             raise StoreTooNew(
-                f"the snapshot file {self._name} has format {version}; this program knows {FORMAT_VERSION}",
+                f"the snapshot file {self._name} has format {version}; this version supports {FORMAT_VERSION}",
                 hint="start the newer version of Skerry that wrote it",
             )
         try:
@@ -154,16 +151,16 @@ class Reader:
     def _end(self) -> None:
         _, checksum, magic = _TRAILER.unpack(self._peek(self.offset, _TRAILER.size))
         if magic != _END or checksum != self._checksum:
-            raise self._damaged("its checksum does not fit")
+            raise self._damaged("file checksum mismatch")
         size = self.offset + _TRAILER.size
         if self._file.size() != size:
-            raise self._damaged("something follows its end")
+            raise self._damaged("data follows the trailer")
         self.snapshot = Snapshot(self.header, size, checksum)
 
     def _peek(self, offset: int, length: int) -> bytes:
         raw = self._file.read_at(offset, length)
         if len(raw) < length:
-            raise self._damaged("it ends too soon")
+            raise self._damaged("it is truncated")
         return raw
 
     def _took(self, raw: bytes) -> None:
@@ -184,7 +181,7 @@ def read_file(file: File, name: str) -> Snapshot:
 
 
 def _intact_bytes(file: File, name: str) -> int:
-    """How much of a part is intact; it goes on there."""
+    """Return the length of the intact prefix of a partly received file."""
     offset = 0
     try:
         reader = Reader(file, name)
@@ -207,13 +204,13 @@ class _Incoming:
 
 
 class SnapshotStore:
-    """The snapshots of one data directory.
+    """The snapshot files of one data directory.
 
-    `write`, `take`, `read` and `remove` block and belong into threads, `write` into another one than the rest.
+    `write`, `write_chunk`, `read` and `remove` block, so call them in background threads. `write` should have its own.
 
     Attributes:
-        damaged: names of files found damaged when it was opened; they were set aside.
-        resumed: how often a part found after a restart, or after another one, was gone on with.
+        damaged: Names of the corrupt files that `open` found and renamed.
+        resumed: How many transfers resumed from a partial file.
     """
 
     def __init__(self, disk: Disk, held: list[Snapshot], damaged: list[str]) -> None:
@@ -226,7 +223,7 @@ class SnapshotStore:
 
     @classmethod
     def open(cls, disk: Disk) -> SnapshotStore:
-        """Check every snapshot; set damaged ones aside, remove what was never finished, keep parts.  Raises OSError."""
+        """Verify all snapshots, rename corrupt ones and delete unfinished local ones. Raises OSError."""
         held: list[Snapshot] = []
         damaged: list[str] = []
         for name in disk.names():
@@ -246,13 +243,13 @@ class SnapshotStore:
 
     @property
     def held(self) -> tuple[Snapshot, ...]:
-        """Complete and durable ones, newest first."""
+        """The complete, durable snapshots, newest first."""
         return self._held
 
-    # -- own ones ----------------------------------------------------------------------------------
+    # -- local snapshots --
 
     def write(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> Snapshot:
-        """Write an own snapshot; it is durable when this returns.  Raises OSError, and what `chunks` raises."""
+        """Write a local snapshot durably. Raises OSError, or whatever `chunks` raises."""
         aside = f"{_PREFIX}{header.base.index:016d}-{header.base.term:016d}{_NEW}"
         if aside in self._disk.names():
             self._disk.remove(aside)
@@ -279,10 +276,10 @@ class SnapshotStore:
             file.close()
 
     def read(self, snapshot: SnapshotId, offset: int, bytes_max: int) -> bytes:
-        """A piece of the file for a peer; its beginning is given only if the whole file is intact.
+        """Read a chunk for a peer. Reading offset 0 verifies the whole file first.
 
         Raises:
-            SnapshotDamaged: it is not, or there is no such snapshot; it is not held any more.
+            SnapshotDamaged: The file is corrupt or missing. It is dropped from `complete`.
         """
         name = file_name(snapshot)
         try:
@@ -302,7 +299,7 @@ class SnapshotStore:
             file.close()
 
     def open_file(self, snapshot: Snapshot) -> File:
-        """The whole file, to be read and closed; it may be removed meanwhile.  Raises SnapshotDamaged."""
+        """Open the snapshot's file, which stays readable if it is deleted. Raises SnapshotDamaged."""
         name = file_name(snapshot.id)
         try:
             return self._disk.open(name)
@@ -317,14 +314,13 @@ class SnapshotStore:
                 self._forget(snapshot.id)
                 self._disk.remove(file_name(snapshot.id))
 
-    # -- received ones -----------------------------------------------------------------------------
+    # -- received snapshots --
 
     def take(self, chunk: SnapshotChunk) -> tuple[int, Snapshot | None]:
-        """Write a piece down if it is the next one; the offset wanted now, and the snapshot once it is complete.
+        """Write the chunk if it is the next one. Return the next offset, and the snapshot once it is complete.
 
-        Whatever does not fit together in the end is thrown away, and wanted again from its beginning; so is a part on
-        which the disk failed, also for being full: a later sync that succeeds says nothing of what an earlier one did
-        not write.  Raises OSError.
+        A file that fails verification is deleted and requested again from offset 0. It is also deleted after any disk
+        error, because a later successful sync does not cover data that a failed one dropped. Raises OSError.
         """
         try:
             return self._take(chunk)
@@ -349,7 +345,7 @@ class SnapshotStore:
         return (incoming.offset if complete else 0), complete
 
     def _receive(self, snapshot: SnapshotId) -> _Incoming:
-        """Go on with a part of it, or begin one; parts of others go."""
+        """Resume or start receiving `snapshot`, and delete the partial files of other snapshots."""
         self.close()
         name = file_name(snapshot, _PART)
         for other in self._disk.names():
@@ -377,7 +373,7 @@ class SnapshotStore:
         return snapshot
 
     def _throw_away(self) -> None:
-        """Remove the part at hand."""
+        """Delete the partial file being received."""
         if self._incoming is not None:
             name = file_name(self._incoming.snapshot, _PART)
             self.close()
@@ -393,14 +389,14 @@ class SnapshotStore:
             self._held = tuple(each for each in self._held if each.id != snapshot)
 
     def close(self) -> None:
-        """Release the file at hand."""
+        """Close the partial file being received, if any."""
         if self._incoming is not None:
             self._incoming.file.close()
             self._incoming = None
 
 
 def _checked(disk: Disk, name: str) -> Snapshot | None:
-    """The snapshot in a file under its final name; None when it is damaged."""
+    """Return the snapshot in the named file, or None if it is corrupt."""
     file = disk.open(name)
     try:
         snapshot = read_file(file, name)
@@ -412,7 +408,7 @@ def _checked(disk: Disk, name: str) -> Snapshot | None:
 
 
 def _drop(disk: Disk, name: str) -> None:
-    """Remove what was begun; the error at hand, if any, matters more than one here."""
+    """Remove a partial file. Errors are ignored so that the original error is reported."""
     try:
         disk.remove(name)
     except OSError:

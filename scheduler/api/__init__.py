@@ -1,1 +1,1 @@
-"""The HTTP API of a replica: one file a noun.  Owns: shapes of calls and answers.  Must not know: consensus."""
+"""The HTTP API of a replica, with one module per resource. `routes` lists every endpoint."""

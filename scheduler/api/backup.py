@@ -1,7 +1,4 @@
-"""A backup of the whole cluster, as one file.
-
-Owns: that it is linearizable, and sending it without holding it in memory.  Must not know: the file's layout.
-"""
+"""Backup endpoint: stream a linearizable snapshot of the cluster state as one file."""
 
 from __future__ import annotations
 
@@ -14,17 +11,17 @@ MEDIA = "application/vnd.skerry.backup"
 SNAPSHOT_S = 60.0
 CHUNK_BYTES = 1 << 20
 WRITE_S = 30.0
-"""A reader that takes nothing for so long is given up."""
+"""Timeout for a client that stops reading."""
 
 
 class Backup:
-    """Handler."""
+    """Handler for `/v1/backup`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def stream(self, call: Call) -> None:
-        """A snapshot that holds everything acknowledged before this call."""
+        """Stream a snapshot that includes every write acknowledged before this request."""
         index = await self._services.door.barrier(timeout_s=READ_S)
         snapshot, file = await self._services.snapshot(index, timeout_s=SNAPSHOT_S)
         try:
@@ -36,6 +33,6 @@ class Backup:
                     await stream.write(data)
             await asyncio.wait_for(stream.end(), WRITE_S)
         except (ConnectionError, TimeoutError, OSError):
-            call.request.abort()  # the reader sees the answer end before its length
+            call.request.abort()  # the client sees a truncated response
         finally:
             file.close()

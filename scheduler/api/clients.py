@@ -1,7 +1,4 @@
-"""Client sessions and locks: open, renew, close; acquire, release, list.
-
-Owns: the shapes of these calls, and the fencing token as text.  Must not know: how a lease is kept.
-"""
+"""Endpoints for client sessions (open, renew, close) and the locks that they hold (acquire, release, list)."""
 
 from __future__ import annotations
 
@@ -20,55 +17,55 @@ WAIT_MS_MAX = 60_000
 
 
 class OpenCall(Struct, forbid_unknown_fields=True):
-    """How long the session lasts without a renewal, and who opens it, for people."""
+    """Request to open a session. `ttl_ms` is its lifetime without renewal, and `client` is a display name."""
 
     ttl_ms: TtlMs = 10_000
     client: Annotated[str, Meta(max_length=128)] = ""
 
 
 class AcquireCall(Struct, forbid_unknown_fields=True):
-    """Whose lock it shall be; `serial` numbers the session's requests upwards, and makes asking again safe."""
+    """Request to acquire a lock. `serial` increases with each request of the session and makes retries safe."""
 
     session: Identity
     serial: Serial
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
-    """How long this call may wait; 0 = refuse at once what another session holds."""
+    """How long to wait for the lock. With 0, the request fails at once if another session holds it."""
 
 
 class ReleaseCall(Struct, forbid_unknown_fields=True):
-    """Whose lock it is."""
+    """Request to release a lock."""
 
     session: Identity
     serial: Serial
 
 
 class Clients:
-    """Handlers."""
+    """Handlers for `/v1/sessions` and `/v1/locks`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
         self._sessions = services.clients
 
     async def open(self, call: Call) -> dict[str, Any]:
-        """Begin a session."""
+        """Open a session."""
         body: OpenCall = call.body
         opened = await self._sessions.open(body.ttl_ms, body.client, timeout_s=WRITE_S)
         return {"v": 1, "session": opened.session, "ttl_ms": opened.ttl_ms, "index": opened.index}
 
     async def renew(self, call: Call) -> dict[str, Any]:
-        """Prolong a session: it lasts `ttl_ms` from when this was sent."""
+        """Renew a session for `ttl_ms`, measured from when the request was sent."""
         session = call.path["session"]
         return {"v": 1, "session": session, "ttl_ms": await self._sessions.renew(session)}
 
     async def close(self, call: Call) -> dict[str, Any]:
-        """End a session."""
+        """Close a session."""
         session = call.path["session"]
         return {"v": 1, "session": session, "index": await self._sessions.close(session, timeout_s=WRITE_S)}
 
     async def acquire(self, call: Call) -> dict[str, Any]:
-        """Take a lock, or wait in line for it."""
+        """Acquire a lock, or queue for it."""
         lock, body = _lock_path(call), call.body
-        if not self._services.generation():  # this replica only joins: its tokens would be below all before
+        if not self._services.generation():  # still joining: tokens would have generation 0
             await self._services.door.barrier(timeout_s=WRITE_S)
         result = await self._sessions.acquire(
             body.session, body.serial, lock, wait_s=body.wait_ms / 1000, timeout_s=WRITE_S
@@ -77,19 +74,19 @@ class Clients:
         return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "token": token}
 
     async def release(self, call: Call) -> dict[str, Any]:
-        """Give a lock back, or leave its line."""
+        """Release a lock, or leave its queue."""
         lock, body = _lock_path(call), call.body
         result = await self._sessions.release(body.session, body.serial, lock, timeout_s=WRITE_S)
         return {"v": 1, "lock": lock, "state": result.outcome, "session": body.session, "index": result.index}
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All locks that are held."""
+        """List the locks that are held."""
         await self._services.fresh(call.query)
         state = self._services.state
         return {"v": 1, "index": state.index, "locks": [self._shown(row) for row in state.books.locks.named]}
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """One lock; a free one is no error."""
+        """Show one lock. An unknown lock is reported as free."""
         lock = _lock_path(call)
         await self._services.fresh(call.query)
         state = self._services.state
@@ -119,5 +116,7 @@ _NAME = re.compile(LOCK_PATTERN)
 def _lock_path(call: Call) -> str:
     lock = call.path["lock"]
     if not _NAME.fullmatch(lock):
-        raise LockNameError(f"{lock[:64]!r} is no name of a lock", hint="use 1 to 128 letters, digits, '.', '_' or '-'")
+        raise LockNameError(
+            f"{lock[:64]!r} is not a valid lock name", hint="use 1 to 128 letters, digits, '.', '_' or '-'"
+        )
     return lock

@@ -1,11 +1,8 @@
-"""Events: committed changes as JSON lines, as they happen.
+"""Event stream endpoint: committed changes as JSON lines.
 
-Owns: the stream's lines and what ends it.  Must not know: what a change means.
-
-Each line has ``k`` and ``index``.  Besides the changes themselves: ``heartbeat`` while nothing
-happens, ``gap`` when earlier changes are no longer known, ``dropped`` as the last line for a
-reader who was too slow, ``end`` when the replica stops.  Reading goes on with ``?since=`` the
-last index seen.
+Each line has a kind ``k`` and an ``index``. Four kinds describe the stream itself: ``heartbeat`` (idle), ``gap``
+(earlier changes are no longer available), ``dropped`` (the client was too slow) and ``end`` (the replica is stopping).
+A client resumes by passing the last index it saw as ``?since=``.
 """
 
 from __future__ import annotations
@@ -24,21 +21,21 @@ from scheduler.changelog import lines
 STREAMS_MAX = 64
 HEARTBEAT_S = 5.0
 WRITE_S = 10.0
-"""A reader that takes nothing for this long is dropped."""
+"""Timeout for a client that stops reading."""
 LINES_MAX = 256
 MEDIA = "application/x-ndjson"
 INDEX_MAX = 1 << 62
 
 
 class EventsQuery(Struct, frozen=True):
-    """Where to begin."""
+    """Query parameters of the event stream."""
 
     since: Annotated[int, Meta(ge=0, le=INDEX_MAX)] = 0
-    """The last log index that the reader has seen."""
+    """The last log index that the client has seen."""
 
 
 class Events:
-    """Handler."""
+    """Handler for `/v1/events`."""
 
     def __init__(self, services: Services, *, heartbeat_s: float = HEARTBEAT_S, write_s: float = WRITE_S) -> None:
         self._services = services
@@ -48,22 +45,22 @@ class Events:
         self._stopping = False
 
     def close(self) -> None:
-        """End all streams with a clear last line."""
+        """End all streams with an ``end`` line."""
         self._stopping = True
         self._services.changelog.wake()
 
     async def stream(self, call: Call) -> None:
-        """Follow the changes of this replica after ``?since=``."""
+        """Stream the changes that this replica applied after ``?since=``."""
         query: EventsQuery = call.query
         if self._open >= STREAMS_MAX:
-            raise Overloaded(f"{STREAMS_MAX} event streams are open already", hint="ask another replica")
+            raise Overloaded(f"{STREAMS_MAX} event streams are already open", hint="try another replica")
         self._open += 1
         try:
             stream = await call.request.begin(media=MEDIA, headers={"Cache-Control": "no-store"})
             await self._follow(stream, query.since)
             await asyncio.wait_for(stream.end(), self._write_s)
         except (ConnectionError, TimeoutError):
-            call.request.abort()  # the reader is gone, or takes nothing at all
+            call.request.abort()  # the client disconnected or stopped reading
         finally:
             self._open -= 1
 
@@ -77,14 +74,14 @@ class Events:
             await self._say(stream, "gap", position, since=since, why="no longer known")
         while not self._stopping:
             if position < changelog.forgotten_index:
-                hint = f"go on with ?since={position}"
+                hint = f"resume with ?since={position}"
                 await self._say(stream, "dropped", position, why="too slow", hint=hint)
                 return
             position, count, data = changelog.after(position, LINES_MAX)
             if count:
                 await self._write(stream, data)
                 if count >= LINES_MAX:
-                    await asyncio.sleep(0)  # to write need not give others a turn, and there may be much more
+                    await asyncio.sleep(0)  # writes may not yield, and the backlog may be long
                 continue
             position = changelog.last_index
             if not await changelog.wait(position, self._heartbeat_s):

@@ -1,8 +1,3 @@
-"""Explain: why a job is where it is, or why it waits.
-
-Owns: nothing but the call.  Must not know: how decisions are made (`scheduler.explain`).
-"""
-
 from __future__ import annotations
 
 from typing import Any
@@ -16,13 +11,13 @@ from scheduler.model import job_id
 
 
 class Explain:
-    """Handler."""
+    """Handler for `/v1/explain`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """The explanation of one job, nodes without a session counted as not connected."""
+        """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
         await self._services.fresh(call.query)
         held = holders(await self._services.rows())
         state = self._services.state

@@ -1,10 +1,7 @@
-"""Jobs: submit, stop, promote, roll back, list, show.
+"""Job endpoints: submit, plan, stop, promote, roll back, list, show and explain.
 
-Owns: the shapes of these calls, when a job is refused before it is proposed, and the trace of
-each operation.  Must not know: where the leader is, or how a job is placed.
-
-A submission is acknowledged only after its command was committed and applied.  The trace has
-an ``op`` for each: ``ok`` done, ``fail`` certainly not done, ``info`` unknown.
+A write is acknowledged only after its command is committed and applied. Submits, stops and reads are traced as ``op``
+events with the outcome ``ok``, ``fail`` (definitely not applied) or ``info`` (unknown).
 """
 
 from __future__ import annotations
@@ -36,56 +33,56 @@ from scheduler.timekeeper import next_run_ms
 
 ANY_VERSION = -1
 INLINE_MAX = 256
-"""A job of more allocations is listed in a thread."""
+"""Jobs with more allocations than this are serialised in a thread."""
 JobObject = Annotated[dict[str, Any], Meta(extra_json_schema={"$ref": "#/components/schemas/JobSpec"})]
 """Validated by `resolve_object` instead of the HTTP layer, so that errors name the field and give a hint."""
 
 
 class SubmitCall(Struct, forbid_unknown_fields=True):
-    """A job file as JSON, and the id that makes asking again safe."""
+    """Request to submit a job. `request_id` makes retries safe."""
 
     job: JobObject
     request_id: RequestId
     expected_version: Annotated[int, Meta(ge=-1, le=1 << 53)] | UnsetType | None = UNSET
-    """Only if the job has this version: 0 = only if it is new, -1 or absent = whatever it has."""
+    """Submit only if the job has this version. 0 requires a new job; -1 or absent accepts any version."""
 
 
 class JobsQuery(ReadQuery, frozen=True):
-    """Which jobs are asked for."""
+    """Filters for listing jobs."""
 
     namespace: Annotated[str, Meta(max_length=253)] = ""
-    """Those of all namespaces without it."""
+    """Empty matches all namespaces."""
     state: JobState | None = None
-    """Whatever they are doing without it."""
+    """None matches all states."""
 
 
 class PlanCall(Struct, forbid_unknown_fields=True):
-    """A job file as JSON."""
+    """Request for a dry run of a job submission."""
 
     job: JobObject
 
 
 class StopCall(Struct, forbid_unknown_fields=True):
-    """The id that makes asking again safe."""
+    """Request to stop a job. `request_id` makes retries safe."""
 
     request_id: RequestId
 
 
 class PromoteCall(Struct, forbid_unknown_fields=True):
-    """The version whose canaries were looked at."""
+    """Request to promote the canaries of `version`."""
 
     version: Annotated[int, Meta(ge=1, le=1 << 53)]
 
 
 class RollbackCall(Struct, forbid_unknown_fields=True):
-    """Back to the revision before, or to that of a version."""
+    """Request to roll back to `version`, or by default to the previous revision."""
 
     request_id: RequestId
     version: Annotated[int, Meta(ge=1, le=1 << 53)] | None = None
 
 
 class Acknowledged(Struct, frozen=True):
-    """The command is committed and applied."""
+    """Response to a job write that was committed and applied."""
 
     v: int
     job: str
@@ -96,7 +93,7 @@ class Acknowledged(Struct, frozen=True):
 
 
 class Jobs:
-    """Handlers."""
+    """Handlers for `/v1/jobs` and `/v1/plan`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -115,11 +112,11 @@ class Jobs:
             await self._refuse_misfit(job, name, body.request_id)
             return await self._services.door.propose(command, timeout_s=WRITE_S)
 
-        expected = "pending" if job.timetable == ONCE else "scheduled"
+        expected = "pending" if job.cron == ONCE else "scheduled"
         return await self._operation("submit", name, body.request_id, carry_out(), expected)
 
     async def plan(self, call: Call) -> dict[str, Any]:
-        """What submitting a job would do; changes nothing."""
+        """Report what submitting a job would do, without changing anything."""
         services = self._services
         job = resolve_object(call.body.job)
         check_profile(job, services.state.profiles)
@@ -139,7 +136,7 @@ class Jobs:
         return await self._operation("stop", job_id(namespace, name), body.request_id, proposal, "stopped")
 
     async def promote(self, call: Call) -> Acknowledged:
-        """Let a rollout go on past its canaries."""
+        """Promote a rollout's canaries so that it continues."""
         namespace, name = job_path(call)
         command = PromoteJob(namespace, name, call.body.version, self._services.wall_ms())
         applied = await self._services.door.propose(command, timeout_s=WRITE_S)
@@ -147,7 +144,7 @@ class Jobs:
         return self._acknowledged(job_id(namespace, name), applied)
 
     async def rollback(self, call: Call) -> Acknowledged:
-        """Submit an earlier revision again, in the job's present size; it has run before, and needs no canaries."""
+        """Resubmit an earlier revision with the job's current size. It has run before, so it skips the canary phase."""
         body: RollbackCall = call.body
         namespace, name = job_path(call)
         key, state = job_id(namespace, name), self._services.state
@@ -164,15 +161,15 @@ class Jobs:
             proposal = self._services.door.propose(command, timeout_s=WRITE_S)
             told = await self._operation("submit", key, body.request_id, proposal)
         else:
-            wanted = "no earlier revision" if body.version is None else f"no version {body.version} to go back to"
+            wanted = "no earlier revision" if body.version is None else f"no version {body.version} to roll back to"
             raise RefusedByState("no-such-version", f"{key} has {wanted}", "see `skerry job history`")
-        if spec.update.canary:  # else those of the revision that is left would stay until somebody promotes
+        if spec.update.canary:  # otherwise the rollback would wait for a manual promotion
             promote = PromoteJob(namespace, name, told.version, self._services.wall_ms())
             await self._services.door.propose(promote, timeout_s=WRITE_S)
         return told
 
     async def history(self, call: Call) -> dict[str, Any]:
-        """The revisions of a job, newest first."""
+        """List a job's revisions, newest first."""
         await self._services.fresh(call.query)
         key, state = job_id(*job_path(call)), self._services.state
         revisions = state.history(key)
@@ -181,7 +178,7 @@ class Jobs:
         return {"v": 1, "index": state.index, "job": key, "revisions": revisions}
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All jobs, or those of one namespace or in one state."""
+        """List jobs, optionally filtered by namespace and state."""
         query: JobsQuery = call.query
         await self._services.fresh(query)
         index = self._services.state.index
@@ -189,7 +186,7 @@ class Jobs:
         return {"v": 1, "index": index, "jobs": await in_parts(found, lambda job: query.state in (None, job["state"]))}
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """One job with its allocations."""
+        """Show one job with its allocations."""
         key = job_id(*job_path(call))
         trace, state = self._services.trace, self._services.state
         number = f"{trace.incarnation}-{next(self._reads)}"
@@ -234,10 +231,8 @@ class Jobs:
             head |= job_summary(state.books, job)
         return {**head, "allocations": msgspec.Raw(allocations)}
 
-    # --- inside -------------------------------------------------------------------------------
-
     async def _reason(self, job: dict[str, Any]) -> str:
-        """Why not all of `job` is placed, or still on a drained node, in one line; "" when there is nothing to say."""
+        """Explain in one line why allocations are pending or remain on a draining node. Return "" if none are."""
         state = self._services.state
         if not job["counts"]["waiting"]:
             return staying(state.books, state.books.jobs.by_id[job["job"]])
@@ -245,10 +240,10 @@ class Jobs:
         return why_not_placed(state, job["job"], self._services.wall_ms(), missing(state, held))
 
     async def _refuse_misfit(self, job: ResolvedJob, name: str, request_id: str) -> None:
-        """Refuse what no registered node could ever hold, as of a confirmed read.
+        """Reject a job that no registered node could ever run.
 
-        What would fit on a node that is known here already needs no such read: at worst it waits.  Where no node is
-        known yet, and nobody can confirm a read either, it is accepted: a new leader may be able to commit it soon.
+        A rejection needs a read barrier, because this replica may lag. A job that fits a known node needs none. If no
+        node is known and the barrier fails, the job is accepted, since a new leader may soon be able to commit it.
         """
         misfit = self._misfit(job, name, request_id)
         if misfit is None and not awaits_nodes(self._services.state, job.pool):
@@ -264,7 +259,7 @@ class Jobs:
             raise NeverFits.because(name, misfit)
 
     def _misfit(self, job: ResolvedJob, name: str, request_id: str) -> dict[str, Any] | None:
-        """Why it fits nowhere, by the state of this replica; None for what is asked again: the first answer stands."""
+        """Return why the job fits no node, or None if it fits or the request is a retry."""
         state = self._services.state
         known = state.books.jobs.get(name)
         if known is not None and request_id in known.requests:
@@ -280,14 +275,14 @@ class Jobs:
         try:
             applied = await work
             if (result := applied.result).code:
-                # What was granted before is answered again, unless the job was collected since, and its answers too.
+                # A retry gets the original result, unless garbage collection removed the job and its results.
                 in_doubt = applied.in_doubt and result.code == "no-such-job"
                 raise RefusedByState(result.code, result.message, result.hint, in_doubt=in_doubt)
         except SkerryError as error:
             phase = "info" if error.outcome == "unknown" else "fail"
             trace.emit("op", ph=phase, value={}, code=error.code, **fields)
             raise
-        except BaseException:  # the caller hung up: nobody knows
+        except BaseException:  # the client disconnected, so the outcome is unknown
             trace.emit("op", ph="info", value={}, code="cancelled", **fields)
             raise
         value = {"version": applied.result.version, "index": applied.result.index, "term": applied.term}
@@ -295,7 +290,7 @@ class Jobs:
         return self._acknowledged(key, applied, expected)
 
     def _acknowledged(self, key: str, applied: Applied, expected: str = "pending") -> Acknowledged:
-        """The answer; `expected` is the job's state where this replica has not applied the command yet."""
+        """Build the response. `expected` is the job state to report if this replica has not applied the command."""
         result, known = applied.result, self._services.state
         tells = known.index >= result.index or result.outcome == "unchanged"
         state = (known.job_state(key) if tells else None) or expected
@@ -306,8 +301,10 @@ _NAME = re.compile(NAME_PATTERN)
 
 
 def job_path(call: Call) -> tuple[str, str]:
-    """(namespace, name) of the path; raises JobNotFound for what can be no job."""
+    """Return (namespace, name) from the path. Raise JobNotFound if either is malformed."""
     namespace, name = call.path["namespace"], call.path["name"]
     if not (_NAME.fullmatch(namespace) and _NAME.fullmatch(name)):
-        raise JobNotFound(f"{namespace[:64]}/{name[:64]} is no job name", hint="namespace and name are DNS labels")
+        raise JobNotFound(
+            f"{namespace[:64]}/{name[:64]} is not a valid job name", hint="namespace and name must be DNS labels"
+        )
     return namespace, name

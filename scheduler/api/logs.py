@@ -1,8 +1,6 @@
-"""Logs: the output of an allocation, or of all allocations of a job.
+"""Log endpoint: read the output of one allocation, or of all allocations of a job.
 
-Owns: the shape of the call and its cursor.  Must not know: which replica holds a session.
-
-The cursor is opaque: URL-safe base64 of the allocations' own cursors.
+The cursor is opaque to clients. It is the URL-safe base64 of a JSON object with one cursor per allocation.
 """
 
 from __future__ import annotations
@@ -29,25 +27,25 @@ RESTART_POLL_MS = 250
 
 
 class LogsQuery(ReadQuery, frozen=True):
-    """Where to go on, and how much is wanted."""
+    """Query parameters for reading logs."""
 
     cursor: Annotated[str, Meta(max_length=CURSOR_BYTES_MAX)] = ""
     lines_max: Annotated[int, Meta(ge=1, le=LINES_MAX)] = 1000
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)] = 0
-    """With nothing new, hold the answer up to this long."""
+    """How long to wait for new output (long polling)."""
 
 
 _cursor_decoder = msgspec.json.Decoder(dict[str, str])
 
 
 class Logs:
-    """Handler."""
+    """Handler for `/v1/logs`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """Lines after the cursor: of ``namespace/name.0``, or of the job ``namespace/name``."""
+        """Return the lines after the cursor, for allocation ``namespace/name.0`` or job ``namespace/name``."""
         query: LogsQuery = call.query
         cursors = decode_cursor(query.cursor)
         await self._services.fresh(query)
@@ -80,18 +78,18 @@ class Logs:
                     f"there is no allocation {key}", hint=f"see `skerry job show {key.rpartition('.')[0] or key}`"
                 )
             if allocation["node"] is None:
-                raise AllocationNotFound(f"{key} was not placed yet", hint="see `skerry explain`")
+                raise AllocationNotFound(f"{key} has not been placed yet", hint="see `skerry explain`")
             return [allocation]
         job = state.job(key)
         if job is None:
             raise self._services.no_job(key)
         if all(one["node"] is None for one in job["allocations"]):
-            raise AllocationNotFound(f"no allocation of {key} was placed yet", hint=f"see `skerry explain {key}`")
+            raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(job["allocations"])
 
 
 def encode_cursor(cursors: dict[str, str]) -> str:
-    """One text for the cursors of several allocations."""
+    """Combine the cursors of several allocations into one string."""
     return base64.urlsafe_b64encode(msgspec.json.encode(cursors)).decode().rstrip("=") if cursors else ""
 
 
@@ -103,5 +101,5 @@ def decode_cursor(text: str) -> dict[str, str]:
         return _cursor_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except (binascii.Error, ValueError, msgspec.DecodeError, msgspec.ValidationError):
         raise BadRequest(
-            "?cursor= is not a cursor", hint="leave it out, or pass on what the last answer said"
+            "?cursor= is not a cursor", hint="omit it, or pass the cursor from the previous response"
         ) from None

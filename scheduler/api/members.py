@@ -1,7 +1,4 @@
-"""Members of the cluster: list, add, remove, promote, transfer leadership.
-
-Owns: the shapes of these calls.  Must not know: which changes are allowed, or who decides.
-"""
+"""Raft membership endpoints: list, add, remove and promote replicas, and transfer leadership."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ from scheduler.members import Add, Members, Promote, Remove
 
 
 class AddCall(Struct, forbid_unknown_fields=True):
-    """A replica to take in: its id, and the ``host:port`` at which the others reach its links port."""
+    """Request to add a replica. `address` is the ``host:port`` at which other replicas reach its peer port."""
 
     id: Annotated[str, Meta(min_length=1, pattern=ID_PATTERN)]
     address: Annotated[str, Meta(min_length=3, max_length=262, pattern=ADDRESS_PATTERN)]
@@ -25,38 +22,38 @@ class AddCall(Struct, forbid_unknown_fields=True):
 
 
 class TransferCall(Struct, forbid_unknown_fields=True):
-    """Who is to lead; "" = whoever can soonest."""
+    """Request to transfer leadership. If `to` is empty, the leader picks the target."""
 
     to: Annotated[str, Meta(pattern=ID_PATTERN)] = ""
 
 
 class MemberRoutes:
-    """Handlers."""
+    """Handlers for `/v1/members`."""
 
     def __init__(self, members: Members) -> None:
         self._members = members
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All members, without a quorum too."""
+        """List the members. This works without a quorum."""
         return {"v": 1, **msgspec.to_builtins(await self._members.show())}
 
     async def add(self, call: Call) -> dict[str, Any]:
-        """Take a replica in: it learns, then votes."""
+        """Add a replica as a learner. Unless `learner` is set, it becomes a voter once it has caught up."""
         body: AddCall = call.body
         if not body.address.rpartition(":")[0] or body.address.endswith(":0"):
-            raise BadRequest(f"{body.address!r} names no host or no port", hint="say where the others reach it")
+            raise BadRequest(f"{body.address!r} has no host or no port", hint="use the replica's peer address")
         return await self._changed(Add(body.id, body.address, body.learner))
 
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Go on without a replica, dead or alive."""
+        """Remove a replica, whether or not it is running."""
         return await self._changed(Remove(call.path["member"]))
 
     async def promote(self, call: Call) -> dict[str, Any]:
-        """Let an observer vote."""
+        """Promote a learner to voter."""
         return await self._changed(Promote(call.path["member"]))
 
     async def transfer(self, call: Call) -> dict[str, Any]:
-        """Hand leadership over."""
+        """Transfer leadership."""
         return {"v": 1, "leader": await self._members.transfer(call.body.to)}
 
     async def _changed(self, wish: Add | Remove | Promote) -> dict[str, Any]:

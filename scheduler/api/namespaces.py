@@ -1,7 +1,4 @@
-"""Namespaces: list, show, set, remove.
-
-Owns: the shapes of these calls, and quotas as text.  Must not know: what a quota does.
-"""
+"""Namespace endpoints: list and show namespaces, and set or remove their quotas and fair-share weights."""
 
 from __future__ import annotations
 
@@ -12,47 +9,47 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http import Call
+from cluster.quantities import UnitError
 from scheduler.api.services import WRITE_S, Services
 from scheduler.commands import QUOTAS_MAX, WEIGHT_MAX, QuotaName, SetNamespace
 from scheduler.model import NAME_PATTERN
 from scheduler.quotas import parse_amount
 from scheduler.state.views import namespaces, namespaces_named
-from scheduler.units import UnitError
 
 _NAME = re.compile(NAME_PATTERN)
 _Amount = Annotated[str, Meta(max_length=64)]
 
 
 class NamespaceCall(Struct, forbid_unknown_fields=True):
-    """Quotas to set, such as ``{"cpu": "8", "memory": "16Gi"}``, and such to take back."""
+    """Request to set quotas, such as ``{"cpu": "8", "memory": "16Gi"}``, or to remove them."""
 
     put: Annotated[dict[QuotaName, _Amount], Meta(max_length=QUOTAS_MAX)] = {}
     remove: Annotated[tuple[QuotaName, ...], Meta(max_length=QUOTAS_MAX)] = ()
     weight: Annotated[int, Meta(ge=1, le=WEIGHT_MAX)] | None = None
-    """Of its fair share; None = as it is."""
+    """The fair-share weight. None leaves it unchanged."""
 
 
 class Namespaces:
-    """Handlers."""
+    """Handlers for `/v1/namespaces`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All namespaces that have jobs, a quota or a weight."""
+        """List the namespaces that have jobs, a quota or a weight."""
         await self._services.fresh(call.query)
         state = self._services.state
         return {"v": 1, "index": state.index, "namespaces": namespaces(state.books)}
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """One namespace; each that could be one exists."""
+        """Show one namespace. Every valid name exists implicitly."""
         name = _name(call)
         await self._services.fresh(call.query)
         state = self._services.state
         return {"v": 1, "index": state.index, **namespaces_named(state.books, [name])[0]}
 
     async def set(self, call: Call) -> dict[str, Any]:
-        """Change quotas and weight; nothing that runs is stopped."""
+        """Change quotas and weight. Running allocations are not stopped."""
         body: NamespaceCall = call.body
         try:
             put = {name: parse_amount(name, text) for name, text in body.put.items()}
@@ -61,7 +58,7 @@ class Namespaces:
         return await self._propose(SetNamespace(_name(call), put, body.remove, body.weight or 0, self._now_ms()))
 
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Take back every quota and the weight."""
+        """Remove all quotas and reset the weight."""
         return await self._propose(SetNamespace(_name(call), {}, (), 1, self._now_ms(), afresh=True))
 
     def _now_ms(self) -> int:
@@ -75,5 +72,7 @@ class Namespaces:
 def _name(call: Call) -> str:
     name = call.path["namespace"]
     if not _NAME.fullmatch(name):
-        raise BadRequest(f"{name[:64]!r} is no namespace", hint="use at most 63 small letters, digits and -")
+        raise BadRequest(
+            f"{name[:64]!r} is not a valid namespace", hint="use at most 63 lowercase letters, digits and -"
+        )
     return name

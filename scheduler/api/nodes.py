@@ -1,7 +1,6 @@
-"""Nodes: list, show, cordon, drain, uncordon, label, taint.
+"""Node endpoints: list, show, cordon, drain, uncordon, label, taint and remove.
 
-Owns: the shapes of these calls; what is committed of a node joined with what only the replica
-that holds its session knows.  Must not know: agents.
+Responses combine a node's committed state with live data from the replica that holds its agent session.
 """
 
 from __future__ import annotations
@@ -33,18 +32,18 @@ from scheduler.reasons import ENDS
 from scheduler.state.results import NodeResult
 
 _SET_BY_AGENTS: Final = {POOL_LABEL: "agent.pool", GPU_LABEL: "agent.gpus"}
-"""Labels that follow from what a node is, and the setting that says so: one that was given would mean nothing."""
+"""Labels that come from the agent's configuration, with the setting for each. The API cannot set them."""
 
 
 class LabelCall(Struct, forbid_unknown_fields=True):
-    """Labels to give, and keys of given ones to take back."""
+    """Request to set labels, or remove them by key."""
 
     put: Labels = {}
     remove: Annotated[tuple[LabelKey, ...], Meta(max_length=LABELS_MAX)] = ()
 
 
 class TaintPut(Struct, forbid_unknown_fields=True):
-    """One taint."""
+    """A taint to add."""
 
     key: LabelKey
     effect: TaintEffect
@@ -52,34 +51,34 @@ class TaintPut(Struct, forbid_unknown_fields=True):
 
 
 class TaintRemove(Struct, forbid_unknown_fields=True):
-    """A given taint to take back; without an effect, every one of the key."""
+    """A taint to remove. An empty `effect` matches every effect."""
 
     key: LabelKey
     effect: Literal["", "NoSchedule", "PreferNoSchedule", "NoExecute"] = ""
 
 
 class TaintCall(Struct, forbid_unknown_fields=True):
-    """Taints to give, and given ones to take back."""
+    """Request to add or remove taints."""
 
     put: Annotated[tuple[TaintPut, ...], Meta(max_length=TAINTS_MAX)] = ()
     remove: Annotated[tuple[TaintRemove, ...], Meta(max_length=TAINTS_MAX)] = ()
 
 
 class Nodes:
-    """Handlers."""
+    """Handlers for `/v1/nodes`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All nodes."""
+        """List all nodes."""
         await self._services.fresh(call.query)
         held = holders(await self._services.rows())
         index = self._services.state.index
         return {"v": 1, "index": index, "nodes": await in_parts(join_all(self._services.state.nodes(), held))}
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """One node with what is on it."""
+        """Show one node with its allocations."""
         node = _node_path(call)
         await self._services.fresh(call.query)
         found = self._services.state.node(node)
@@ -89,19 +88,19 @@ class Nodes:
         return {"v": 1, "index": self._services.state.index, **_joined(found, held)}
 
     async def cordon(self, call: Call) -> dict[str, Any]:
-        """Take a node out of placement; what runs there goes on."""
+        """Mark a node unschedulable. Its allocations keep running."""
         return await self._set_state(call, NodeState.CORDONED)
 
     async def drain(self, call: Call) -> dict[str, Any]:
-        """Take a node out of placement and move its services elsewhere; batches there may finish."""
+        """Mark a node unschedulable and move its services elsewhere. Batch jobs may finish."""
         return await self._set_state(call, NodeState.DRAINING)
 
     async def uncordon(self, call: Call) -> dict[str, Any]:
-        """Take a node back in."""
+        """Make a node schedulable again."""
         return await self._set_state(call, NodeState.READY)
 
     async def label(self, call: Call) -> dict[str, Any]:
-        """Give a node labels, or take given ones back."""
+        """Set or remove a node's labels."""
         node, body = _node_path(call), call.body
         for key, instead in _SET_BY_AGENTS.items():
             if key in body.put:
@@ -110,7 +109,7 @@ class Nodes:
         return await self._changed(call, SetNodeLabels(node, body.put, body.remove, self._services.wall_ms()))
 
     async def taint(self, call: Call) -> dict[str, Any]:
-        """Taint a node, or take given taints back; NoExecute stops what does not tolerate it."""
+        """Add or remove taints. A NoExecute taint evicts allocations that do not tolerate it."""
         node, body = _node_path(call), call.body
         put = tuple(Taint(taint.key, taint.value, taint.effect) for taint in body.put)
         remove = tuple((taint.key, taint.effect) for taint in body.remove)
@@ -120,11 +119,11 @@ class Nodes:
             own = [key for key, _ in remove if key in ENDS]
             if refused.code != "bad-node-mark" or not own:
                 raise
-            hint = f"{ENDS[own[0]].format(node)}: it goes by itself then"
-            raise RefusedByState(refused.code, f"{node} gives itself the taint {own[0]}", hint) from None
+            hint = f"{ENDS[own[0]].format(node)}: the taint is then removed automatically"
+            raise RefusedByState(refused.code, f"the taint {own[0]} on {node} is set automatically", hint) from None
 
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Forget a lost node that never comes back."""
+        """Permanently remove a lost node."""
         return await self._changed(call, RemoveNode(_node_path(call), self._services.wall_ms()))
 
     async def _set_state(self, call: Call, state: NodeState) -> dict[str, Any]:
@@ -145,7 +144,7 @@ class Nodes:
 
 
 def join_all(nodes: Iterator[dict[str, Any]], held: dict[str, tuple[str, tuple[int, int]]]) -> Iterator[dict[str, Any]]:
-    """Committed rows with who holds the session, and usage."""
+    """Add each node's session and resource usage to its committed state."""
     return (_joined(node, held) for node in nodes)
 
 

@@ -1,7 +1,4 @@
-"""Pools of nodes: list, show, set, remove.
-
-Owns: the shapes of these calls.  Must not know: what overcommit does.
-"""
+"""Node pool endpoints: list and show pools, and set or remove their overcommit factors."""
 
 from __future__ import annotations
 
@@ -12,45 +9,45 @@ from msgspec import Meta, Struct
 
 from cluster.errors import BadRequest
 from cluster.http import Call
+from cluster.quantities import UnitError
 from scheduler.api.services import WRITE_S, Services
 from scheduler.commands import RemovePool, SetPool
 from scheduler.errors import PoolNotFound
 from scheduler.model import ALL_POOLS, NAME_PATTERN
 from scheduler.overcommit import parse_factor
 from scheduler.state.views import pool, pool_names, pools
-from scheduler.units import UnitError
 
 _NAME = re.compile(NAME_PATTERN)
 _Factor = Annotated[str, Meta(max_length=16)]
 
 
 class Factors(Struct, frozen=True, forbid_unknown_fields=True):
-    """How often what a node has is offered, such as ``{"cpu": "1.5", "memory": "1.2"}``; None = as it is."""
+    """Overcommit factors, such as ``{"cpu": "1.5", "memory": "1.2"}``. None leaves a factor unchanged."""
 
     cpu: _Factor | None = None
     memory: _Factor | None = None
 
 
 class PoolCall(Struct, forbid_unknown_fields=True):
-    """What to set of a pool."""
+    """Request to configure a pool."""
 
     overcommit: Factors = Factors()
 
 
 class Pools:
-    """Handlers."""
+    """Handlers for `/v1/pools`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All pools that nodes are in or that were set."""
+        """List the pools that have nodes or settings."""
         await self._services.fresh(call.query)
         state = self._services.state
         return {"v": 1, "index": state.index, "pools": pools(state.books)}
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """One pool."""
+        """Show one pool."""
         name = _name(call)
         await self._services.fresh(call.query)
         state = self._services.state
@@ -59,7 +56,7 @@ class Pools:
         return {"v": 1, "index": state.index, **pool(state.books, name)}
 
     async def set(self, call: Call) -> dict[str, Any]:
-        """Make a pool, or change its factors; nothing that runs is stopped."""
+        """Create a pool or change its factors. Running allocations are not stopped."""
         factors: Factors = call.body.overcommit
         try:
             cpu, memory = (
@@ -71,7 +68,7 @@ class Pools:
         return await self._propose(SetPool(_name(call), cpu, memory, self._services.wall_ms()))
 
     async def remove(self, call: Call) -> dict[str, Any]:
-        """Forget what was set for a pool."""
+        """Remove a pool's settings."""
         return await self._propose(RemovePool(_name(call), self._services.wall_ms()))
 
     async def _propose(self, command: SetPool | RemovePool) -> dict[str, Any]:
@@ -82,7 +79,9 @@ class Pools:
 def _name(call: Call) -> str:
     name = call.path["pool"]
     if name == ALL_POOLS:
-        raise BadRequest(f"{name} is no pool, but what jobs say that may go to every one", hint="name one of them")
+        raise BadRequest(f"{name} is reserved for jobs that may run in any pool", hint="name a specific pool")
     if not _NAME.fullmatch(name):
-        raise BadRequest(f"{name[:64]!r} is no pool", hint="use at most 63 small letters, digits and -")
+        raise BadRequest(
+            f"{name[:64]!r} is not a valid pool name", hint="use at most 63 lowercase letters, digits and -"
+        )
     return name

@@ -1,11 +1,3 @@
-"""Readiness: whether this replica can do its work now.
-
-Owns: what "ready" means to those who start, restart or balance processes.  Must not know: who asks.
-
-``/healthz`` says that the process serves; ``/readyz`` that it knows a leader and has applied all that it knows
-to be committed.  A replica cut off from the majority serves, and is not ready.
-"""
-
 from __future__ import annotations
 
 from typing import Any
@@ -18,25 +10,29 @@ from scheduler.roster import Row
 
 
 class Ready:
-    """Handler."""
+    """Handler for `/readyz`.
+
+    A replica is ready if it knows a leader and has applied every entry that it knows to be committed. A partitioned
+    replica passes `/healthz` but is not ready.
+    """
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """Who leads, and how far this replica is; raises NotReady."""
+        """Return the leader and the applied index, or raise NotReady."""
         row = self._services.roster.own()
         if why := unready(row):
-            raise NotReady(why, hint="wait; `skerry status` says how the cluster is")
+            raise NotReady(why, hint="retry later; `skerry status` shows the cluster's health")
         return {"v": 1, "ready": True, "id": row.id, "leader": row.leader, "applied_index": row.applied_index}
 
 
 def unready(row: Row) -> str:
-    """Why a replica is not ready; "" when it is."""
+    """Return why a replica is not ready, or "" if it is."""
     if row.leader is None:
         return f"{row.id} knows no leader"
     if row.standing == Standing.DIVERGED:
-        return f"the state of {row.id} is being fetched anew"
+        return f"the state of {row.id} diverged and is being restored from a snapshot"
     if row.commit_index == 0:
         return f"{row.id} has applied nothing yet"
     if row.applied_index < row.commit_index:

@@ -1,7 +1,4 @@
-"""Which profile places whose work: show, choose.
-
-Owns: the shapes of these calls, and refusing a profile that does not exist.  Must not know: what a profile does.
-"""
+"""Scheduler profile endpoints: show and set the profile of the cluster or of a namespace."""
 
 from __future__ import annotations
 
@@ -20,22 +17,22 @@ from scheduler.model import Name, ResolvedJob
 
 
 class ProfileCall(Struct, forbid_unknown_fields=True):
-    """What to choose."""
+    """Request to set a scheduler profile."""
 
     profile: Annotated[str, Meta(max_length=63)] | None = None
-    """None: take the choice back."""
+    """None removes the setting."""
     namespace: Name | None = None
-    """None: for the cluster."""
+    """None sets the cluster-wide default."""
 
 
 class Scheduler:
-    """Handlers."""
+    """Handlers for `/v1/scheduler`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """The cluster's profile, those of namespaces, and all that there are."""
+        """Show the cluster's profile, the namespace overrides and the available profiles."""
         await self._services.fresh(call.query)
         state = self._services.state
         chosen = dict(sorted(state.books.profiles.chosen.items()))
@@ -44,7 +41,7 @@ class Scheduler:
         return {"v": 1, "index": state.index, "profile": profile, "namespaces": chosen, "profiles": known}
 
     async def choose(self, call: Call) -> dict[str, Any]:
-        """Choose a profile, or take a choice back; nothing that runs is moved."""
+        """Set or clear a profile. Running allocations are not moved."""
         body: ProfileCall = call.body
         if body.profile is not None and (hint := unknown(body.profile, self._services.state.profiles)):
             raise BadRequest(f"there is no profile {body.profile}", hint=hint)
@@ -54,11 +51,11 @@ class Scheduler:
 
 
 def unknown(profile: str, known: Mapping[str, object]) -> str:
-    """Which profiles there are, in words, if this is none of them; else ""."""
+    """Return a hint that lists the known profiles if `profile` is not one of them, otherwise ""."""
     return "" if profile in known else f"use one of {', '.join(sorted(known))}"
 
 
 def check_profile(job: ResolvedJob, known: Mapping[str, object]) -> None:
-    """Refuse a job that names a profile which does not exist."""
+    """Reject a job that names an unknown profile."""
     if job.profile and (hint := unknown(job.profile, known)):
         raise JobFileError(f"schedulerName: there is no profile {job.profile}", hint=hint, field="schedulerName")

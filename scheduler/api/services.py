@@ -1,8 +1,4 @@
-"""What the handlers of the API work with.
-
-Owns: the read barrier's policy and what several nouns share.
-Must not know: any noun.
-"""
+"""The dependencies, query types and helpers that the API handlers share."""
 
 from __future__ import annotations
 
@@ -21,12 +17,11 @@ from scheduler.client_sessions import ClientSessions
 from scheduler.commands import NodeChange, Serial
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain import quarantine_reason
-from scheduler.held_session import Door
 from scheduler.members import Members
 from scheduler.output import OutputReader
-from scheduler.proposals import Applied
+from scheduler.proposals import Applied, Door
+from scheduler.protocols import Trace
 from scheduler.roster import Roster, Row
-from scheduler.session_wire import Trace
 from scheduler.state import State
 from scheduler.state.jobs import JobRecord
 from scheduler.state.submission import can_quarantine
@@ -35,22 +30,22 @@ READ_S = 3.0
 WRITE_S = 6.0
 NAMESPACES_NAMED = 3
 PART = 64
-"""Items of a list that are worked out at a time: a millisecond."""
+"""List items to serialise before yielding to the event loop: about a millisecond of work."""
 ROWS_S = 0.4
-"""How long other replicas are waited for when they are asked about themselves."""
+"""Timeout for collecting status from the other replicas."""
 
 
 class ReadQuery(Struct, frozen=True):
-    """What every read may ask for."""
+    """Query parameters that every read accepts."""
 
     stale: bool = False
-    """Answer from what this replica has applied, without asking a quorum."""
+    """Read this replica's applied state without a quorum check."""
 
 
 class OnceQuery(Struct, frozen=True):
-    """What a change may be named by: a client session, and the client's number of it there.
+    """Query parameters that make a write idempotent: a client session and a serial number within it.
 
-    Asked again under the same name it has its first answer, and no other effect.
+    A retry with the same pair returns the original result and has no further effect.
     """
 
     session: Annotated[str, Meta(max_length=253)] = ""
@@ -58,33 +53,33 @@ class OnceQuery(Struct, frozen=True):
 
 
 class Leader(Protocol):
-    """Names the leader."""
+    """A source of the current leader's ID."""
 
     def __call__(self) -> str | None:
-        """The leader as far as known."""
+        """Return the leader, if one is known."""
         ...
 
 
 class Snapshots(Protocol):
-    """Gives durable snapshots of this replica's state."""
+    """A source of durable snapshots of this replica's state."""
 
     async def __call__(self, index: int, *, timeout_s: float) -> tuple[Snapshot, File]:
-        """One that has everything up to `index`, and its file, to be closed."""
+        """Return a snapshot that covers `index`, and its open file. The caller closes the file."""
         ...
 
 
 class Services:
-    """One replica, as its API sees it.
+    """The parts of a replica that the API handlers use.
 
     Args:
-        node: this replica's id.
-        state: replicated state, read-only here.
-        door: proposals and barriers.
-        wall_ms: Unix milliseconds.
-        usable: raises StateDiverged while the state here is not to be used.
-        clients: the client sessions here.
-        quarantine: commits the quarantine of a job.
-        generation: of the cluster; every restore raises it.
+        node: This replica's ID.
+        state: The replicated state. Handlers only read it.
+        proposer: Proposes commands and takes read barriers.
+        wall_ms: Returns Unix time in milliseconds.
+        check_usable: Raises StateDiverged while the local state must not be used.
+        clients: Client sessions and locks.
+        quarantine: Commits the quarantine of a job.
+        generation: Returns the cluster generation, which every restore increments.
     """
 
     def __init__(
@@ -123,16 +118,16 @@ class Services:
         self.generation = generation
 
     async def fresh(self, query: ReadQuery) -> None:
-        """Take a read barrier, unless the caller asked for stale data.
+        """Wait for a read barrier, unless the query allows stale data.
 
         Raises:
-            NoQuorum, NotLeader: nobody could confirm in time.
+            NoQuorum, NotLeader: No leader confirmed the read in time.
         """
         if not query.stale:
             await self.door.barrier(timeout_s=READ_S)
 
     def no_job(self, key: str) -> JobNotFound:
-        """The error for a job that is not there; names the namespaces that have such a one."""
+        """Build the error for a missing job. The hint lists other namespaces that have a job of that name."""
         others = sorted(job.namespace for job in self.state.books.jobs if job.name == key.partition("/")[2])
         hint = f"there is one in namespace {', '.join(others[:NAMESPACES_NAMED])}" if others else "see `skerry job ls`"
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
@@ -152,11 +147,11 @@ class Services:
         return job, quarantine_reason(job) if job.quarantine else str(error)
 
     async def change(self, query: OnceQuery, command: NodeChange) -> Applied:
-        """Have a command applied: once, if the caller named it, however often it is asked.
+        """Propose a node change and wait until it is applied. With a session in `query`, it applies at most once.
 
         Raises:
-            RefusedByState: the state refused it.
-            SkerryError: as `ClientSessions.ask` and `Proposals.propose`.
+            RefusedByState: The state machine rejected the command.
+            SkerryError: The proposal failed, or its outcome is unknown.
         """
         if query.session:
             return await self.clients.ask(query.session, query.serial, command, timeout_s=WRITE_S)
@@ -165,19 +160,19 @@ class Services:
         return applied
 
     async def rows(self, *, digest: bool = False) -> list[Row]:
-        """What the replicas say of themselves, shortly."""
+        """Collect the status of every replica, with a short timeout."""
         return await self.roster.gather(timeout_s=ROWS_S, digest=digest)
 
 
 def holders(rows: list[Row]) -> dict[str, tuple[str, tuple[int, int]]]:
-    """Node to (replica that holds its session, usage)."""
+    """Return (replica that holds its session, resource usage) by node."""
     return {node: (row.id, usage) for row in rows for node, usage in row.sessions.items()}
 
 
 async def in_parts(
     shown: Iterator[dict[str, Any]], wanted: Callable[[dict[str, Any]], bool] = lambda _: True
 ) -> msgspec.Raw:
-    """A JSON array of what is `wanted`, of any length: others get the event loop after every few items."""
+    """Serialise the matching items as a JSON array, yielding to the event loop between chunks."""
     parts = list[bytes]()
     while part := list(islice(shown, PART)):
         if kept := list(filter(wanted, part)):
@@ -187,5 +182,5 @@ async def in_parts(
 
 
 def missing(state: State, held: Mapping[str, object]) -> list[str]:
-    """Registered nodes whose session nobody holds, sorted."""
+    """Return the registered nodes that have no agent session, sorted."""
     return [node for node in sorted(state.books.nodes.slot_of) if node not in held]

@@ -1,7 +1,7 @@
-"""Report cluster health, with or without a quorum.
+"""Cluster health and replica readiness endpoints. Both respond without a quorum.
 
-The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``.
-A quarantined job raises a warning, which does not degrade the cluster.
+The cluster is ``unavailable`` if it cannot commit writes, ``degraded`` if it can but has alerts, else ``healthy``. A
+quarantined job raises a warning, which does not degrade the cluster.
 """
 
 from __future__ import annotations
@@ -23,16 +23,13 @@ NAMES_PER_ALERT_MAX = 5
 
 
 class Status:
-    """Handler."""
+    """Handler for `/v1/status`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     async def show(self, call: Call) -> dict[str, Any]:
-        """Health, replicas and nodes, within a second and without a quorum too.
-
-        Nodes are as this replica has applied them; `replicas` says how far that is.
-        """
+        """Report health, replicas and nodes within a second. Nodes come from this replica's applied state."""
         rows = await self._services.rows(digest=True)
         found = verdict(rows)
         affected: dict[str, list[str]] = {}

@@ -1,8 +1,3 @@
-"""HTTP statuses of the scheduler's own codes.
-
-Owns: this table.  Must not know: who answers with them (`cluster.problems` has those of the common codes).
-"""
-
 from __future__ import annotations
 
 SCHEDULER_STATUSES: dict[str, int] = {

@@ -1,8 +1,4 @@
-"""The route table of the API, and the port that serves it.
-
-Owns: paths, their scopes and types.
-Must not know: what a handler does.
-"""
+"""The API's route table, the HTTP status of each scheduler error code, and the setup of the API server."""
 
 from __future__ import annotations
 
@@ -61,12 +57,12 @@ _PING = {"v": 1, "ok": True}
 
 
 def problem(error: SkerryError, leader: str | None = None) -> Answer:
-    """An error as an HTTP answer."""
+    """Convert an error to an HTTP problem response."""
     return problem_answer(problem_of(error, leader, STATUSES | SCHEDULER_STATUSES))
 
 
 def routes(services: Services, events: Events, metrics: Metrics, trace: TraceFiles) -> list[Route]:
-    """The table; what reads or changes the state is refused while the state here is not to be used."""
+    """Return all routes. Those that use the replicated state fail while this replica's state has diverged."""
     table = _table(services, events, metrics, trace)
     return [route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services.usable) for route in table]
 
@@ -95,7 +91,7 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
     job = "/v1/jobs/{namespace}/{name}"
     found = {**read, "errors": (*_READ, JobNotFound)}
     return [
-        _get("/v1/status", Status(services).show, "How the cluster is; answers without a quorum too.", **_plain()),
+        _get("/v1/status", Status(services).show, "Show cluster health; works without a quorum.", **_plain()),
         Route(
             method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitCall, schemas=job_schemas,
             summary="Create or replace a job; acknowledged once durable on a majority.",
@@ -103,40 +99,40 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
         ),
         Route(
             method="POST", path="/v1/plan", handler=jobs.plan, body=PlanCall, query=ReadQuery, returns=dict[str, Any],
-            summary="What submitting a job would do; changes nothing.", errors=(*_READ, JobFileError),
+            summary="Dry-run a job submission.", errors=(*_READ, JobFileError),
         ),
-        _get("/v1/jobs", jobs.ls, "All jobs, or some of them.", **{**read, "query": JobsQuery}),
-        _get(job, jobs.show, "One job with its allocations.", **found),
+        _get("/v1/jobs", jobs.ls, "List jobs.", **{**read, "query": JobsQuery}),
+        _get(job, jobs.show, "Show a job and its allocations.", **found),
         Route(
             method="POST", path=f"{job}/stop", handler=jobs.stop, body=StopCall, summary="Stop a job.",
             errors=(*_WRITE, JobNotFound), **change,
         ),
         Route(
             method="POST", path=f"{job}/promote", handler=jobs.promote, body=PromoteCall,
-            summary="Let a rollout go on past its canaries.", errors=(*_WRITE, JobNotFound), **change,
+            summary="Promote a rollout's canaries.", errors=(*_WRITE, JobNotFound), **change,
         ),
         Route(
             method="POST", path=f"{job}/rollback", handler=jobs.rollback, body=RollbackCall,
-            summary="Submit an earlier revision of a job again.", errors=(*_WRITE, JobNotFound), **change,
+            summary="Roll a job back to an earlier revision.", errors=(*_WRITE, JobNotFound), **change,
         ),
-        _get(f"{job}/history", jobs.history, "The revisions of a job, newest first.", **found),
-        _get("/v1/explain/{namespace}/{name}", Explain(services).show, "Why it is where it is, or waits.", **found),
+        _get(f"{job}/history", jobs.history, "List a job's revisions, newest first.", **found),
+        _get("/v1/explain/{namespace}/{name}", Explain(services).show, "Explain a job's placement.", **found),
         _get(
-            "/v1/logs/{namespace}/{name}", Logs(services).show, "Output of an allocation or a job.",
+            "/v1/logs/{namespace}/{name}", Logs(services).show, "Read a job's or allocation's logs.",
             **{**found, "query": LogsQuery, "errors": (*_READ, JobNotFound, AllocationNotFound, NodeUnreachable)},
         ),
-        _get("/v1/nodes", nodes.ls, "All nodes.", **read),
-        _get("/v1/nodes/{node}", nodes.show, "One node with what is on it.", **{**read, "errors": (NodeNotFound,)}),
+        _get("/v1/nodes", nodes.ls, "List nodes.", **read),
+        _get("/v1/nodes/{node}", nodes.show, "Show a node.", **{**read, "errors": (NodeNotFound,)}),
         *(
             Route(
                 method="POST", path=f"/v1/nodes/{{node}}/{word}", handler=handler, summary=summary,
                 query=OnceQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, Forgotten),
             )
             for word, handler, summary in (
-                ("cordon", nodes.cordon, "Take a node out of placement."),
-                ("drain", nodes.drain, "Move what runs on a node elsewhere, as far as its jobs allow at a time."),
-                ("uncordon", nodes.uncordon, "Take a node back in."),
-                ("remove", nodes.remove, "Forget a lost node that never comes back; what waits for it goes elsewhere."),
+                ("cordon", nodes.cordon, "Mark a node unschedulable."),
+                ("drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
+                ("uncordon", nodes.uncordon, "Make a node schedulable again."),
+                ("remove", nodes.remove, "Permanently remove a lost node and reschedule its allocations."),
             )
         ),
         *(
@@ -145,99 +141,99 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
                 query=OnceQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, Forgotten),
             )
             for word, handler, body, summary in (
-                ("labels", nodes.label, LabelCall, "Give a node labels, or take given ones back."),
-                ("taints", nodes.taint, TaintCall, "Taint a node, or take given taints back."),
+                ("labels", nodes.label, LabelCall, "Set or remove a node's labels."),
+                ("taints", nodes.taint, TaintCall, "Add or remove a node's taints."),
             )
         ),
         *_namespace_routes(Namespaces(services), read),
         *_pool_routes(Pools(services), read),
-        _get("/v1/scheduler", Scheduler(services).show, "By which profiles nodes are chosen.", **read),
+        _get("/v1/scheduler", Scheduler(services).show, "Show the scheduler profiles.", **read),
         Route(
             method="POST", path="/v1/scheduler", handler=Scheduler(services).choose, body=ProfileCall,
-            summary="Choose a profile for the cluster or a namespace.",
+            summary="Set the scheduler profile of the cluster or a namespace.",
             scope=Scope.OPERATE, returns=dict[str, Any], errors=_WRITE,
         ),
         *_client_routes(Clients(services), read),
-        _get("/v1/members", members.ls, "The replicas of the cluster; answers without a quorum too.", **_plain()),
+        _get("/v1/members", members.ls, "List the replicas; works without a quorum.", **_plain()),
         *(
             Route(
                 method="POST", path=path, handler=handler, summary=summary, body=body,
                 scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, MembershipRefused),
             )
             for path, handler, body, summary in (
-                ("/v1/members", members.add, AddCall, "Take a replica in; it learns, then votes."),
-                ("/v1/members/transfer", members.transfer, TransferCall, "Hand leadership over."),
-                ("/v1/members/{member}/remove", members.remove, None, "Go on without a replica, dead or alive."),
-                ("/v1/members/{member}/promote", members.promote, None, "Let a learner vote that was added as one."),
+                ("/v1/members", members.add, AddCall, "Add a replica; it votes once it has caught up."),
+                ("/v1/members/transfer", members.transfer, TransferCall, "Transfer leadership."),
+                ("/v1/members/{member}/remove", members.remove, None, "Remove a replica."),
+                ("/v1/members/{member}/promote", members.promote, None, "Promote a learner to voter."),
             )
         ),
         _get(
-            "/v1/backup", Backup(services).stream, "The whole state as one file, for `skerry restore`.",
+            "/v1/backup", Backup(services).stream, "Download a backup for `skerry restore`.",
             media=MEDIA_BACKUP, stream=True, scope=Scope.OPERATE, errors=(*_READ, SnapshotLate),
         ),
         _get(
-            "/v1/events", events.stream, "Committed changes as JSON lines, as they happen.",
+            "/v1/events", events.stream, "Stream committed changes as JSON lines.",
             query=EventsQuery, media="application/x-ndjson", stream=True,
         ),
-        _get("/v1/trace", trace.ls, "The trace files that this replica can read.", **_plain()),
+        _get("/v1/trace", trace.ls, "List the trace files on this replica.", **_plain()),
         _get(
-            "/v1/trace/{file}", trace.stream, "One trace file, from ?offset= to its last whole line.",
+            "/v1/trace/{file}", trace.stream, "Download a trace file from ?offset= to its last complete line.",
             query=TraceQuery, media=MEDIA, stream=True, errors=(TraceNotFound,),
         ),
         _get("/metrics", metrics_text, "Prometheus metrics.", media=CONTENT_TYPE),
-        _get("/healthz", healthz, "Whether this process serves.", returns=dict[str, Any], scope=Scope.PUBLIC),
+        _get("/healthz", healthz, "Liveness check.", returns=dict[str, Any], scope=Scope.PUBLIC),
         _get(
-            "/readyz", Ready(services).show, "Whether this replica knows a leader and has applied what is committed.",
+            "/readyz", Ready(services).show, "Readiness check: the replica knows a leader and is caught up.",
             errors=(NotReady,), **_plain(),
         ),
     ]  # fmt: skip
 
 
 def _namespace_routes(namespaces: Namespaces, read: dict[str, Any]) -> list[Route]:
-    """Quotas and weights."""
+    """Return the routes for namespace quotas and weights."""
     path = "/v1/namespaces/{namespace}"
     change: dict[str, Any] = {
         "method": "POST", "scope": Scope.OPERATE, "returns": dict[str, Any], "errors": _WRITE,
     }  # fmt: skip
     return [
-        _get("/v1/namespaces", namespaces.ls, "All namespaces with their quotas, and what they have.", **read),
-        _get(path, namespaces.show, "One namespace.", **read),
+        _get("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage.", **read),
+        _get(path, namespaces.show, "Show a namespace.", **read),
         Route(path=path, handler=namespaces.set, body=NamespaceCall, summary="Set quotas and weight.", **change),
-        Route(path=f"{path}/remove", handler=namespaces.remove, summary="Take back quotas and weight.", **change),
+        Route(path=f"{path}/remove", handler=namespaces.remove, summary="Remove quotas and weight.", **change),
     ]
 
 
 def _pool_routes(pools: Pools, read: dict[str, Any]) -> list[Route]:
-    """How far the nodes of each pool are overcommitted."""
+    """Return the routes for node pools."""
     path = "/v1/pools/{pool}"
     change: dict[str, Any] = {
         "method": "POST", "scope": Scope.OPERATE, "returns": dict[str, Any], "errors": _WRITE,
     }  # fmt: skip
     return [
-        _get("/v1/pools", pools.ls, "All pools of nodes, with what they offer and what is booked.", **read),
-        _get(path, pools.show, "One pool.", **{**read, "errors": (PoolNotFound,)}),
-        Route(path=path, handler=pools.set, body=PoolCall, summary="Make a pool, or set its overcommit.", **change),
-        Route(path=f"{path}/remove", handler=pools.remove, summary="Forget what was set for a pool.", **change),
+        _get("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", **read),
+        _get(path, pools.show, "Show a pool.", **{**read, "errors": (PoolNotFound,)}),
+        Route(path=path, handler=pools.set, body=PoolCall, summary="Create or configure a pool.", **change),
+        Route(path=f"{path}/remove", handler=pools.remove, summary="Remove a pool's settings.", **change),
     ]
 
 
 def _client_routes(clients: Clients, read: dict[str, Any]) -> list[Route]:
-    """Client sessions, and the locks that they hold."""
+    """Return the routes for client sessions and locks."""
     change: dict[str, Any] = {
         "method": "POST", "scope": Scope.SUBMIT, "returns": dict[str, Any], "errors": (*_WRITE, Forgotten),
     }  # fmt: skip
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
     return [
         Route(path="/v1/sessions", handler=clients.open, body=OpenCall, summary="Open a client session.", **change),
-        Route(path=f"{session}/renew", handler=clients.renew, summary="Prolong a client session.", **change),
-        Route(path=f"{session}/close", handler=clients.close, summary="End a session; its locks are free.", **change),
-        _get("/v1/locks", clients.ls, "All locks that are held.", **read),
-        _get(lock, clients.show, "Who holds a lock, and who waits for it.", **read),
+        Route(path=f"{session}/renew", handler=clients.renew, summary="Renew a client session.", **change),
+        Route(path=f"{session}/close", handler=clients.close, summary="Close a session, freeing its locks.", **change),
+        _get("/v1/locks", clients.ls, "List held locks.", **read),
+        _get(lock, clients.show, "Show a lock's holder and queue.", **read),
         Route(
             path=f"{lock}/acquire", handler=clients.acquire, body=AcquireCall,
-            summary="Take a lock for a session, or wait in line for it.", **change,
+            summary="Acquire a lock for a session, or queue for it.", **change,
         ),
-        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseCall, summary="Give it back.", **change),
+        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseCall, summary="Release a lock.", **change),
     ]  # fmt: skip
 
 
@@ -252,7 +248,7 @@ def _get(path: str, handler: Any, summary: str, **more: Any) -> Route:
 def make_api(
     config: Config, services: Services, events: Events, metrics: Metrics, leader: Callable[[], str | None]
 ) -> Api:
-    """What answers on the API port."""
+    """Build the HTTP API that is served on the API port."""
     http = config.http
     seconds = cache(metrics.histogram("api_seconds", "API calls", ("method", "path", "status")).labels)
 
@@ -276,7 +272,7 @@ def make_api(
 
 
 def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> Streams:
-    """What serves the same table to clients' streams, on the same port."""
+    """Build the server that offers the same routes over client streams on the API port."""
     return Streams(
         node=config.replica.id,
         serve=serving(api),
@@ -288,6 +284,6 @@ def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> 
 
 
 def api_limits(config: Config) -> ListenLimits:
-    """Bounds of the API port."""
+    """Return the connection limits of the API port."""
     http = config.http
     return ListenLimits(connections_max=http.connections_max, header_timeout_s=http.header_timeout_ms / 1000)

@@ -1,10 +1,7 @@
-"""The trace, through the API: which files there are, and their lines.
+"""Trace endpoints: list and download the files in this replica's trace directory.
 
-Owns: naming and streaming the files of one trace directory.  Must not know: what the lines mean.
-
-A trace directory holds the files of every process that writes there: this replica's, and in a cluster of containers
-those of agents and proxy too.  A file only grows; it is given up to its last whole line, so
-``?offset=`` the bytes already had goes on where an earlier answer ended.
+In a container cluster the directory also holds the files of the agents and the proxy. Files only grow and are served up
+to their last complete line, so a client can resume with ``?offset=``.
 """
 
 from __future__ import annotations
@@ -27,34 +24,34 @@ STREAMS_MAX = 8
 CHUNK_BYTES = 256 << 10
 LINE_BYTES_MAX = 1 << 20
 WRITE_S = 10.0
-"""A reader that takes nothing for this long is dropped."""
+"""Timeout for a client that stops reading."""
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
 MEDIA = "application/x-ndjson"
 
 
 class TraceQuery(Struct, frozen=True):
-    """Where to go on."""
+    """Query parameters for downloading a trace file."""
 
     offset: Annotated[int, Meta(ge=0, le=1 << 50)] = 0
-    """Bytes of the file that the reader has."""
+    """Number of bytes that the client already has."""
 
 
 class TraceFiles:
-    """Handlers.  `directory`: of the trace; None = this replica writes none."""
+    """Handlers for `/v1/trace`. `directory` is None if this replica writes no trace."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
         self._open = 0
 
     async def ls(self, call: Call) -> dict[str, Any]:
-        """All files with their sizes."""
+        """List the trace files with their sizes."""
         return {"v": 1, "files": await asyncio.to_thread(self._list)}
 
     async def stream(self, call: Call) -> None:
-        """One file from ``?offset=`` to its last whole line."""
+        """Stream one file from ``?offset=`` to its last complete line."""
         name, query = call.path["file"], call.query
         if self._open >= STREAMS_MAX:
-            raise Overloaded(f"{STREAMS_MAX} trace files are being read already", hint="ask again, or another replica")
+            raise Overloaded(f"{STREAMS_MAX} trace files are already being read", hint="retry, or try another replica")
         self._open += 1
         try:
             descriptor = await asyncio.to_thread(self._open_file, name)
@@ -74,13 +71,13 @@ class TraceFiles:
             while offset < end:
                 data = await asyncio.to_thread(os.pread, descriptor, min(CHUNK_BYTES, end - offset), offset)
                 if not data:
-                    raise ConnectionError("the file was cut while it was read")
+                    raise ConnectionError("the file was truncated while being read")
                 async with asyncio.timeout(WRITE_S):
                     await stream.write(data)
                 offset += len(data)
             await asyncio.wait_for(stream.end(), WRITE_S)
         except (ConnectionError, TimeoutError):
-            request.abort()  # the reader sees the answer end before its length
+            request.abort()  # the client sees a truncated response
 
     def _list(self) -> list[dict[str, Any]]:
         if self._directory is None or not self._directory.is_dir():
@@ -103,7 +100,7 @@ class TraceFiles:
 
 
 def whole_lines_end(descriptor: int) -> int:
-    """Where the last whole line of a file ends; 0 when it has none within its last MiB."""
+    """Return the offset after the file's last complete line, or 0 if its last MiB has no newline."""
     size = os.fstat(descriptor).st_size
     position = size
     while position > 0 and size - position < LINE_BYTES_MAX:

@@ -1,7 +1,6 @@
-"""Placement: filter, score and choose a node, in integers, over all nodes at once."""
+"""Node selection: filter and score all nodes at once, in integer arithmetic. See DESIGN.md in this directory."""
 
 from scheduler.engine.decision import Decision, place
-from scheduler.engine.drafts import Draft, Drafter, draft
 from scheduler.engine.world import PlacementRequest, World
 
-__all__ = ["Decision", "Draft", "Drafter", "PlacementRequest", "World", "draft", "place"]
+__all__ = ["Decision", "PlacementRequest", "World", "place"]

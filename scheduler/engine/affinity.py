@@ -1,9 +1,3 @@
-"""Node affinity: nodes by their labels and names, required and preferred.
-
-Owns: how terms are put together: expressions of a term all hold, one of the terms does.
-Must not know: where labels come from, or which weight affinity has beside other scores.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -15,7 +9,7 @@ from scheduler.model import NodeTerm, Requirement, WeightedNodeTerm
 
 
 def in_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Flags:
-    """The nodes of one term; none for an empty term or one that cannot be understood."""
+    """Return the nodes that match all expressions of a term. An empty or invalid term matches none."""
     count = len(names)
     if not (term.match_expressions or term.match_fields) or _term_fault(term):
         return np.zeros(count, dtype=bool)
@@ -28,7 +22,7 @@ def in_term(term: NodeTerm, names: Sequence[str], labels: LabelIndex) -> Flags:
 
 
 def required(terms: Sequence[NodeTerm] | None, names: Sequence[str], labels: LabelIndex) -> Flags:
-    """Which nodes are in any of the terms; None asks for nothing, an empty list admits no node."""
+    """Return the nodes that match any term. `None` matches all nodes, an empty list none."""
     if terms is None:
         return np.ones(len(names), dtype=bool)
     chosen = np.zeros(len(names), dtype=bool)
@@ -38,7 +32,7 @@ def required(terms: Sequence[NodeTerm] | None, names: Sequence[str], labels: Lab
 
 
 def preferred(terms: Sequence[WeightedNodeTerm], names: Sequence[str], labels: LabelIndex) -> Int64s:
-    """The sum of the weights of the terms that each node is in."""
+    """Return, for each node, the total weight of the terms that it matches."""
     total = np.zeros(len(names), dtype=np.int64)
     for weighted in terms:
         total += weighted.weight * in_term(weighted.preference, names, labels)
@@ -55,7 +49,7 @@ def _term_fault(term: NodeTerm) -> str:
 
 
 def _with_field(requirement: Requirement, names: Sequence[str]) -> Flags:
-    """Nodes whose name is, or is not, the one given; other fields are empty."""
+    """Match a `matchFields` requirement. Every field other than the node name is empty."""
     known = names if requirement.key == NODE_NAME else [""] * len(names)
     same = np.array([name == requirement.values[0] for name in known], dtype=bool)
     return same if requirement.operator == "In" else ~same

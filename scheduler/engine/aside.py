@@ -1,10 +1,8 @@
-"""Long queues: who fits nowhere makes way for others, until something has happened that may help.
+"""Track unschedulable jobs in a long queue, and requeue them when the cluster changes.
 
-Owns: who stands aside, by what is asked for, and since which state of things.
-Must not know: how a node is chosen, or what a mark is made of.
-
-Jobs of one *kind* fit on the same nodes: where one has found none, the others need not look.  So a kind waits as a
-whole, and a few of it try again once its mark is out of date; more follow as long as they find room.
+Jobs of one equivalence class fit on the same nodes, so they are blocked together. Each class remembers a stamp of the
+cluster state in which it did not fit. Once the stamp is outdated, a few of its jobs are retried. More follow as long as
+they fit.
 """
 
 from __future__ import annotations
@@ -20,36 +18,38 @@ if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
 
 Cause = Literal["full", "held", "foreign"]
-"""Why a job is left out: only more room on a node could help it; anything may; it is another decider's to place."""
+"""Why a job is blocked. `full`: only freed capacity helps. `held`: any change may help. `foreign`: another replica
+plans it.
+"""
 CAUSES: Final[tuple[Cause, ...]] = get_args(Cause)
-LINE_MAX: Final = 512
-"""Jobs that wait until the queue is a long one, and that stand in line then."""
+LONG_QUEUE_JOBS: Final = 512
+"""With more pending jobs than this, unschedulable ones are moved to `BlockedEvals`."""
 _TRY: Final = 8
-"""Jobs of a kind that look again at a time."""
+"""Jobs of one class that are retried at a time."""
 
 
 class _Kind(Struct):
-    """Those of one kind."""
+    """The blocked jobs of one equivalence class."""
 
     mark: Hashable
-    """Of the state of things in which it fitted nowhere."""
+    """Identifies the cluster state in which the class did not fit."""
     jobs: list[tuple[int, str]]
-    """A heap of (number, id): the oldest goes first."""
+    """A heap of (job number, job id), oldest first."""
 
 
 class Aside:
-    """All of them.  They are told apart by cause as well, since different marks say what may help whom."""
+    """Blocked jobs by cause and equivalence class. Each cause has its own kind of stamp."""
 
     def __init__(self) -> None:
         self._kinds: dict[Cause, OrderedDict[Hashable, _Kind]] = {cause: OrderedDict() for cause in CAUSES}
-        """By cause; of each the one that looked longest ago first."""
+        """By cause, least recently tried first."""
         self._kind_of: dict[str, Hashable] = {}
 
     def __len__(self) -> int:
         return len(self._kind_of)
 
     def put(self, job: JobRecord, cause: Cause, kind: Hashable, mark: Hashable) -> None:
-        """A job of this kind fits nowhere now, and so no other one of it does."""
+        """Block a job, and record that its class does not fit at `stamp`."""
         kinds = self._kinds[cause]
         found = kinds.get(kind)
         if found is None:
@@ -57,22 +57,23 @@ class Aside:
         elif found.mark != mark:
             found.mark = mark
             kinds.move_to_end(kind)
-        if self._kind_of.get(job.id) != (cause, kind):  # else it was called back for another reason
+        # otherwise it is still listed and was requeued for another reason
+        if self._kind_of.get(job.id) != (cause, kind):
             self._kind_of[job.id] = cause, kind
             heapq.heappush(found.jobs, (job.number, job.id))
 
     def is_hopeless(self, cause: Cause, kind: Hashable, mark: Hashable) -> bool:
-        """Whether one of the kind has fitted nowhere in this state of things."""
+        """Return whether the class is known not to fit at `stamp`."""
         found = self._kinds[cause].get(kind)
         return found is not None and found.mark == mark
 
     def is_outdated(self, cause: Cause, mark: Hashable) -> bool:
-        """Whether somebody may look again."""
+        """Return whether any class is due for a retry."""
         oldest = next(iter(self._kinds[cause].values()), None)
         return oldest is not None and oldest.mark != mark
 
     def call_back(self, cause: Cause, mark: Hashable, most: int) -> list[str]:
-        """Take about `most` jobs whose mark is another one, a few of each kind, and of one kind in any case."""
+        """Remove and return about `limit` jobs with outdated stamps: a few per class, from at least one class."""
         called, emptied, kinds = list[str](), list[Hashable](), self._kinds[cause]
         for kind, found in kinds.items():
             if found.mark == mark or (called and len(called) >= most):
@@ -89,7 +90,7 @@ class Aside:
         return called
 
     def clear(self) -> list[str]:
-        """Take all."""
+        """Remove and return all jobs."""
         called = list(self._kind_of)
         for kinds in self._kinds.values():
             kinds.clear()

@@ -1,12 +1,3 @@
-"""Workloads that a decider assumes, as rules between workloads see them beside those that are there.
-
-Owns: how many of them each tally counts by domain, from one draft to the next.
-Must not know: what is a booking, or when they are to be seen (`engine.ledger` says so).
-
-Apply asks the same crowd between two drafts, and must not see them.  So they are no part of the tallies: they are added
-to the answer while a draft is made.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -18,29 +9,32 @@ from scheduler.engine.selectors import Int64s
 
 
 class Assumed:
-    """The workloads that one decider assumes beside a crowd.
+    """A planner's assumed allocations, counted by topology domain.
+
+    Apply shares the `WorkloadIndex` with the planner and must not see assumed allocations. So they are counted here and
+    added to the index's answers only during a scheduling cycle.
 
     Args:
-        crowd: those that are there.
-        counts: job → node slot → how many are assumed; its owner says so when it changes it.
+        workloads: The committed workloads.
+        counts: Job -> node slot -> assumed allocations. The owner calls `record_change` after each update.
     """
 
     def __init__(self, crowd: Crowd, counts: Mapping[str, Mapping[int, int]]) -> None:
         self._crowd = crowd
         self._counts = counts
         self._sums: dict[Tally, Int64s] = {}
-        """By domain, for each tally that was asked for."""
+        """Sums by domain for each counter that was requested."""
         self._era = crowd.era
 
     def grew(self, job: str, slot: int, number: int) -> None:
-        """There are so many more of a job on a node, or fewer; they are counted already."""
+        """Update the sums after `counts` changed by `number` for a job on a node."""
         if self._sums and self._is_of_this_era():
             for tally, weight in self._crowd.concerns(job):
                 if (sums := self._sums.get(tally)) is not None:
                     sums[tally.domain(slot)] += number * weight
 
     def beside(self, tally: Tally) -> Int64s:
-        """What a tally comes to with them; not to be written to."""
+        """Return a counter's sums including the assumed allocations. The result is read-only."""
         sums = self._sums.get(tally) if self._is_of_this_era() else None
         if sums is None:
             sums = self._sums[tally] = np.zeros_like(tally.sums)
@@ -53,7 +47,7 @@ class Assumed:
         return together
 
     def _is_of_this_era(self) -> bool:
-        """Whether jobs count for tallies as they did; else all is to be worked out anew."""
+        """Return whether the cached sums are still valid, and drop them if not."""
         if self._era != self._crowd.era:
             self._sums.clear()
             self._era = self._crowd.era

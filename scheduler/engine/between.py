@@ -1,7 +1,6 @@
-"""Rules of nodes' labels and between workloads, as placement and apply ask them of one request.
+"""Evaluate a request's node affinity, pod affinity and topology spread constraints.
 
-Owns: which of the rule modules a request needs, and in which order they refuse.
-Must not know: what a rule means (`affinity`, `spread`, `neighbours`), or where groups are kept.
+The planner and apply both call these functions, so they agree. The rules themselves are in `engine.rules`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from scheduler.model import NAMESPACE_NAME, Rules, Taint
 
 
 class Ground(Struct, frozen=True):
-    """The nodes by their marks; a part of the world that apply has too."""
+    """Node names, labels and taints: the part of a `ClusterView` that constraints need."""
 
     names: Sequence[str]
     topology: Topology
@@ -31,59 +30,59 @@ class Ground(Struct, frozen=True):
 
 
 def crosses(rules: Rules) -> bool:
-    """Whether the rules are about other workloads, so that each placement may change what they say."""
+    """Return whether the rules depend on other workloads, so that any placement may change their outcome."""
     return bool(rules.spread) or rules.neighbours != NO_NEIGHBOURS
 
 
 def leans(rules: Rules) -> bool:
-    """Whether other workloads make some nodes better than others, and not just admit them or not."""
+    """Return whether other workloads affect the scores of nodes, beyond filtering them."""
     return bool(rules.neighbours.rather_near or rules.neighbours.rather_apart or spread.soft(rules.spread))
 
 
 def prefers(rules: Rules) -> bool:
-    """Whether nodes differ by the rules in more than being allowed."""
+    """Return whether the rules have node preferences or depend on other workloads."""
     return crosses(rules) or bool(rules.node_preferences)
 
 
 def wanted(ground: Ground, request: PlacementRequest) -> Flags:
-    """Nodes that the request's required node affinity admits."""
+    """Return the nodes that match the request's required node affinity."""
     return affinity.required(request.rules.node_terms, ground.names, ground.topology.labels)
 
 
 def evenly(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
-    """What hard spread constraints let pass."""
+    """Return the filters of the request's hard topology spread constraints."""
     new = request.newcomer
     return spread.limits(request.rules.spread, new.namespace, new.labels, crowd, _nodes(ground, request))
 
 
 def near(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
-    """Domains near all that the request has to be near."""
+    """Return the filters of the request's required pod affinity."""
     return neighbours.near(request.newcomer, _around(ground, crowd))
 
 
 def gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
-    """The domains of which the request chooses one for all of its kind, by topology."""
+    """Return the topologies in which the first replica picks the domain for all others."""
     return neighbours.gathers(request.newcomer, _around(ground, crowd))
 
 
 def rather_gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
-    """The domains of which it prefers one for all of its kind, by topology, small to large."""
+    """Return the topologies in which the replicas prefer to share a domain, smallest domains first."""
     return neighbours.rather_gathers(request.newcomer, _around(ground, crowd))
 
 
 def scatters(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
-    """The domains of which each takes one of its kind at most, by topology."""
+    """Return the topologies in which each domain takes at most one replica."""
     return neighbours.scatters(request.newcomer, _around(ground, crowd))
 
 
 def apart(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
-    """Domains apart from all that the request has to be apart from, and that have to be apart from it."""
+    """Return the filters of required pod anti-affinity, in both directions."""
     around = _around(ground, crowd)
     return neighbours.apart(request.newcomer, around) + neighbours.unopposed(request.newcomer, around)
 
 
 def of_nodes(ground: Ground, request: PlacementRequest, unit: int) -> dict[str, Int64s]:
-    """Which nodes a request prefers by themselves, as shares of `unit`; nothing where it prefers none."""
+    """Score preferred node affinity from 0 to `unit`. The result is empty if the request has none."""
     preferred = request.rules.node_preferences
     if not preferred:
         return {}
@@ -92,16 +91,16 @@ def of_nodes(ground: Ground, request: PlacementRequest, unit: int) -> dict[str, 
 
 
 def of_workloads(ground: Ground, request: PlacementRequest, crowd: Crowd, fits: Flags, unit: int) -> dict[str, Int64s]:
-    """What a request prefers about other workloads, as shares of `unit` for every node; only what it does prefer.
+    """Score preferred pod affinity and soft topology spread. The result has only the parts that the request uses.
 
-    Neighbours' own preferences for the request count beside its own, but do not by themselves draw it.
+    The preferences of existing workloads count only if the request has pod preferences of its own.
 
     Args:
-        ground: the nodes.
-        request: what is to be placed.
-        crowd: what is there.
-        fits: nodes that passed every filter; scales reach from the worst to the best of them.
-        unit: the best score.
+        nodes_meta: The nodes.
+        request: The allocation to place.
+        workloads: The existing workloads.
+        fits: The feasible nodes. Scores are normalized over these.
+        unit: The highest score.
     """
     rules = request.rules
     found = {}
@@ -135,7 +134,7 @@ def _nodes(ground: Ground, request: PlacementRequest) -> spread.Nodes:
 
 
 def namespaces(name: str) -> Mapping[str, str]:
-    """The labels of a namespace, which exists by being named."""
+    """Return the labels of a namespace. Every name is a valid namespace."""
     return {NAMESPACE_NAME: name}
 
 

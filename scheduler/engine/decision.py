@@ -1,10 +1,3 @@
-"""Filter → score → tie: one decision, worked out over all nodes from nothing.
-
-Owns: what a decision is made of.  Must not know: jobs, commands, time, or what was decided before.
-
-The class table (`engine.table`) decides the same, and remembers.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -14,11 +7,12 @@ from msgspec import Struct
 
 from scheduler.engine import between, filters, profiles, scores, ties
 from scheduler.engine.groups import Crowd
-from scheduler.engine.world import Flags, Int64s, PlacementRequest, World
+from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.world import PlacementRequest, World
 
 
 class Decision(Struct, frozen=True):
-    """Where to; `slot` and `node` are None when no node fits."""
+    """The chosen node. `slot` and `node` are None if no node fits."""
 
     slot: int | None
     node: str | None
@@ -29,7 +23,7 @@ NOWHERE: Final = Decision(None, None, -1)
 
 
 def place(world: World, request: PlacementRequest) -> Decision:
-    """The best node for one request."""
+    """Choose the best node for one request, without any cache."""
     fits = filters.verdicts(world, request, world.used) == filters.FITS
     if not fits.any():
         return NOWHERE
@@ -41,7 +35,7 @@ def place(world: World, request: PlacementRequest) -> Decision:
 
 
 def preferences(world: World, request: PlacementRequest, fits: Flags) -> dict[str, Int64s]:
-    """What the request prefers; nothing for most."""
+    """Return the score parts for the request's own preferences. Most requests have none."""
     nodes = filters.ground(world)
     found = between.of_nodes(nodes, request, scores.UNIT) | profiles.packing(world, request)
     if between.crosses(request.rules):

@@ -1,9 +1,3 @@
-"""One draft in the making: jobs take turns, and each placement is booked before the next.
-
-Owns: how a job's allocations meet nodes, and what is done where they fit nowhere.
-Must not know: what is remembered from one draft to the next (`engine.drafts`), or how a plan is proposed.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
@@ -16,8 +10,8 @@ from msgspec.structs import replace
 from scheduler import evaluations
 from scheduler.commands import Placement
 from scheduler.engine import filters, gathering
-from scheduler.engine.aside import CAUSES, LINE_MAX, Cause
-from scheduler.engine.flights import Flight, Key, request_for
+from scheduler.engine.aside import CAUSES, LONG_QUEUE_JOBS, Cause
+from scheduler.engine.flights import Flight, Key
 from scheduler.engine.groups import Sieve
 from scheduler.engine.ledger import Booking
 from scheduler.engine.making_room import Made, lacks_room, make_room
@@ -27,6 +21,7 @@ from scheduler.engine.second_look import SecondLook
 from scheduler.engine.table import Table
 from scheduler.engine.turn import Turn
 from scheduler.engine.world import PlacementRequest
+from scheduler.state.views import request_for
 
 if TYPE_CHECKING:
     from scheduler.engine.drafts import Drafter
@@ -35,29 +30,29 @@ if TYPE_CHECKING:
     from scheduler.state.reservations import Reservation
 
 _EVICTION = 16
-"""To make room costs as much as so many decisions."""
+"""The cost of a preemption search, in placement decisions."""
 _LOOKED_OVER: Final = 64
-"""Jobs that make way in one draft: to find out that others like them fit nowhere takes time too."""
+"""Jobs that may be blocked in one cycle: finding that a job's class is blocked takes time too."""
 _CROWDED: Final = 64
-"""On so few nodes deciders get in each other's way; on more a refusal now and then costs less than naming spares."""
+"""Placements name fallback nodes on clusters up to this size, where planners often collide."""
 Victims = tuple[tuple[str, int], ...]
 
 
 class Stuck(Struct, frozen=True):
-    """A job that fitted nowhere."""
+    """An unschedulable job in a short queue."""
 
     version: int
     plain: bool
-    """Whether only more room on a node could help it, or a disruption budget that allows more."""
+    """Whether only freed capacity or a relaxed disruption budget could help it."""
     mark: tuple[int, int]
-    """Another one once it is worth while to try again."""
+    """Changes when a retry is worthwhile."""
 
 
 class Drafting:
-    """One draft in the making.
+    """One scheduling cycle: jobs take turns, and each placement is assumed before the next is made.
 
     Attributes:
-        left: decisions that may still be made; one that finds no node counts too, and so does what costs as much.
+        budget: Remaining decisions. Failed decisions and other expensive steps count too.
     """
 
     def __init__(
@@ -73,38 +68,38 @@ class Drafting:
         self._skip = skip
         self._going = going
         self._awaited = awaited
-        """Bookings for which room is nominated or reserved."""
+        """Assumptions for capacity that is only nominated or reserved."""
         self._accounts = Accounts(drafter.state.books, drafter.flights, drafter.whole)
         self._second_look = SecondLook(table)
         self._held: list[Booking] = []
         self._gang_holds: dict[str, dict[Key, Flight]] = {}
-        """By job, the capacity that is booked for gang members between two attempts."""
+        """By job, the capacity that is held for gang members between two attempts."""
         self._regime: Hashable = None
-        """Whose jobs are this decider's to place; None unless many jobs wait."""
+        """Identifies the current assignment of jobs to planners. None unless the queue is long."""
         self._made_way = 0
 
     def is_long(self, regime: Hashable) -> None:
-        """Many jobs wait: who fits nowhere makes way, and those whom some news may help stand in line again."""
+        """Block unschedulable jobs in this cycle, and requeue those that a cluster change may have helped."""
         self._regime = regime
         jobs, aside = self._state.books.jobs, self._drafter.aside
         for cause in CAUSES:
-            jobs.line_up(aside.call_back(cause, self._news(cause), LINE_MAX - len(jobs.lines)))
+            jobs.line_up(aside.call_back(cause, self._news(cause), LONG_QUEUE_JOBS - len(jobs.lines)))
 
     def has_news(self) -> bool:
-        """Whether somebody who made way may fit by now."""
+        """Return whether a blocked job may fit by now."""
         return any(self._drafter.aside.is_outdated(cause, self._news(cause)) for cause in CAUSES)
 
     def _news(self, cause: Cause) -> Hashable:
-        """A mark that is another one once something has happened that may help who made way."""
+        """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
         if cause == "foreign":
             return self._regime
         ledger, drafter, eased = self.table.ledger, self._drafter, self._state.books.jobs.eased
-        # To try in vain changes none of these, or a draft would lead to the next for ever.
+        # A failed attempt must change none of these, or each cycle would trigger another.
         news = (ledger.gains,) if cause == "full" else (ledger.heard, drafter.flights.moves)
         return drafter.era, eased, news
 
     def _make_way(self, job: JobRecord, cause: Cause) -> None:
-        """Leave the line, where it is a long one."""
+        """Move a job from the queue to `BlockedEvals`, if the queue is long."""
         if self._regime is not None:
             self._drafter.aside.put(job, cause, self._kind(job, cause), self._news(cause))
             self._state.books.jobs.lines.leave(job.id)
@@ -113,9 +108,9 @@ class Drafting:
                 self.left = 0
 
     def _kind(self, job: JobRecord, cause: Cause) -> Hashable:
-        """Jobs of one kind fit on the same nodes.
+        """Return a key that is equal for jobs that fit on the same nodes.
 
-        Where rules between workloads count, or another package's profile, which sees labels, each is one by itself.
+        A job is a class of its own if affinity rules, plugins (which see its labels) or recent failures apply.
         """
         spec, world = job.spec, self.table.world
         has_plugin = name_of(world.chosen, spec.profile, job.namespace) not in BUILT_IN
@@ -130,13 +125,13 @@ class Drafting:
         return job.namespace, spec.priority, spec.preemption, spec.profile, job.wants
 
     def keep(self, nominated: Sequence[Placement], takes: Callable[[str], bool] | None) -> None:
-        """Place what room was made for, once the others have left: of a gang all together."""
+        """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
         gangs: dict[int, list[Placement]] = {}
         for placement in nominated:
             job, ordinal = self._state.books.locate(placement.allocation)
             if job is None or (takes is not None and not takes(job.id)):
                 continue
-            if ordinal not in job.waiting:  # it is being moved, and its exit comes first
+            if ordinal not in job.waiting:  # it is being migrated and has not exited yet
                 continue
             key = placement.allocation, placement.attempt
             if key in self._skip:
@@ -154,7 +149,8 @@ class Drafting:
             job = self._state.books.jobs.by_number[number]
             if self._state.books.has_stopping_member(job):
                 continue
-            # Where somebody more important took the room of one, apply refuses the others, and keeps none for them.
+            # If a higher priority took one member's node, propose the rest: apply rejects them and drops their
+            # nominations.
             partial = len(members) < len(job.waiting)
             if partial or (
                 all(self._is_free(job, each) for each in members) and self._accounts.keep(job, len(members))
@@ -163,7 +159,7 @@ class Drafting:
         self.left -= len(self.made)
 
     def _is_free(self, job: JobRecord, placement: Placement) -> bool:
-        """Whether all who had to leave for it have left."""
+        """Return whether all victims of a nominated placement have exited."""
         nodes = self._state.books.nodes
         slot = nodes.slot_of[placement.node]
         with self._state.books.jobs.guard(job, "planning"):
@@ -171,15 +167,15 @@ class Drafting:
             return not taken and self.table.ledger.is_free(slot) and not self._is_kept_out(job, slot)
 
     def _is_kept_out(self, job: JobRecord, slot: int) -> bool:
-        """Whether somebody who is still to leave a node keeps the job from it by rules between workloads."""
+        """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
         books, world = self._state.books, self.table.world
         if world.crowd is None or not any(books.attempts.stop_index[row] for row in books.nodes.rows[slot]):
             return False
-        with world.crowd.beside(None):  # it is assumed to be there itself
+        with world.crowd.beside(None):  # do not count the job's own assumed allocation
             return not filters.is_welcome(world, self._request_for(job), slot)
 
     def serve(self, priority: int, takes: Callable[[str], bool] | None) -> None:
-        """Let the namespaces of one priority, and the jobs of each, take turns until none places anything more."""
+        """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
         jobs, accounts = self._state.books.jobs, self._accounts
         counts = jobs.lines.counts(priority)
         longest = self.left if sum(counts.values()) == 1 else evaluations.FAIR_SHARE
@@ -197,7 +193,7 @@ class Drafting:
                     self._turn(job, longest, ahead, movable=len(counts) == 1 and self._regime is None)
 
     def hold(self, job: JobRecord, reservation: Reservation, takes: Callable[[str], bool] | None) -> None:
-        """Let the job go first that has a reservation; while it has to wait, nobody after it gets that room."""
+        """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
         if self._drafter.flights.of(job.id):
             return
         if (takes is None or takes(job.id)) and not self._is_stuck(job):
@@ -212,13 +208,13 @@ class Drafting:
         self.table.ledger.undone(len(self._held))
 
     def let_go(self) -> None:
-        """End what `hold` began: the state says anew for each draft what is kept."""
+        """Undo `hold_reservation`. Each cycle reads the reservation from the state again."""
         for booking in self._held:
             self.table.ledger.book(booking, -1)
         self.table.ledger.undone(len(self._held))
 
     def _turn(self, job: JobRecord, most: int, ahead: int | None, *, movable: bool) -> None:
-        """Place up to `most` of a job's allocations, as far as its quota and its share go; of a gang all that wait."""
+        """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
         room, before = self._accounts.room(job), len(self.made)
         held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
         if room is not None and room + held < (job.waiting.ready_count() if job.spec.gang else 1):
@@ -234,7 +230,7 @@ class Drafting:
         self._accounts.took(job, max(0, len(self.made) - before - held))
 
     def _is_stuck(self, job: JobRecord) -> bool:
-        """Whether the job fitted nowhere and nothing has changed that could help it."""
+        """Return whether the job was unschedulable and nothing relevant has changed since."""
         if self._regime is not None:
             return self._is_hopeless(job)
         stuck = self._drafter.stuck.get(job.id)
@@ -247,7 +243,7 @@ class Drafting:
         return True
 
     def _is_hopeless(self, job: JobRecord) -> bool:
-        """The same in a long line, where one job speaks for all of its kind."""
+        """Like `_is_unschedulable`, for a long queue, where one job stands for its whole class."""
         for cause in ("full", "held"):
             if self._drafter.aside.is_hopeless(cause, self._kind(job, cause), self._news(cause)):
                 self.blocked[job.id] = None
@@ -256,7 +252,7 @@ class Drafting:
         return False
 
     def _take(self, job: JobRecord, most: int, *, movable: bool) -> None:
-        """Place up to `most` of a job's ready allocations; those that are `movable` may have a second look."""
+        """Place up to `limit` ready allocations of a job. If `movable`, they may be repacked later in the cycle."""
         request, turn = self._request_for(job), None
         movable, is_crowded = movable and self._second_look.is_for(request), self.table.world.node_count <= _CROWDED
         excluded = self._state.excluded_nodes(job)
@@ -290,9 +286,9 @@ class Drafting:
                 return
 
     def _take_gang(self, job: JobRecord) -> None:
-        """Place everything of a job that waits, or nothing; a plan is never too small for it.
+        """Place all pending members of a gang, or none. The cycle's budget does not limit a gang.
 
-        Where some of it needs room that others have to leave, room is kept for all of it until they have.
+        If any member needs preemption, all members are nominated until the victims have exited.
         """
         flights, request = self._drafter.flights, self._request_for(job)
         keys = {
@@ -323,7 +319,7 @@ class Drafting:
             self._give_up(job, request)
 
     def _gather(self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key]) -> bool:
-        """Place a gang in the smallest kind of domain that it prefers and that has room; returns whether one has."""
+        """Try to place a gang within one preferred domain, smallest topology first. Return whether it worked."""
         for place, roomy in gathering.preferred(self.table, request, len(keys)):
             turn = Turn(self.table, job.id, request, [roomy], self._awaited)
             slot = turn.least_penalized(job.id, self._state.books.failures.penalties(job, min(keys, default=0)))
@@ -336,13 +332,13 @@ class Drafting:
         self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key], within: Sequence[Sieve],
         *, preempts: bool = False,
     ) -> bool:  # fmt: skip
-        """Place these allocations, by ordinal, on nodes that `within` lets pass; False, and none, unless all fit."""
+        """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
         ledger, turn = self.table.ledger, Turn(self.table, job.id, request, within, self._awaited)
         found, victims = list[Flight](), list[Victims]()
         going, slot, roomy = dict(self._going), None, 0
         for ordinal, key in keys.items():
             leaving: Victims = ()
-            if roomy:  # others leave the same node for this one too
+            if roomy:  # the last preemption freed capacity for this member too
                 roomy -= 1
             else:
                 slot = turn.least_penalized(key[0], self._state.books.failures.penalties(job, ordinal))
@@ -366,7 +362,7 @@ class Drafting:
         return True
 
     def _add(self, key: Key, flight: Flight, victims: Victims | None = None, spares: Sequence[int] = ()) -> None:
-        """One more placement, which is booked."""
+        """Add a placement that is already assumed to the plan."""
         self._drafter.flights.add(key, flight)
         if victims is not None:
             self._awaited.append(flight)
@@ -377,7 +373,7 @@ class Drafting:
         self.made.append(Placement(*key, flight.record.version, names[slot], generations[slot], victims, others))
 
     def look_again(self, now_ms: int) -> None:
-        """Where something fitted nowhere: arrange anew what was placed on its own, if more fits then."""
+        """If a job did not fit, rearrange this cycle's movable placements so that more allocations fit."""
         look, flights = self._second_look, self._drafter.flights
         if not look.hopeless:
             return
@@ -403,7 +399,7 @@ class Drafting:
         return request_for(job, self.table.world.resources)
 
     def _left_out(self, job: JobRecord) -> Iterator[tuple[Key, int]]:
-        """A job's allocations that wait still, by key and ordinal."""
+        """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
         aloft = self._drafter.flights.of(job.id)
         for ordinal in job.waiting.ready():
             if ordinal not in aloft:
@@ -414,7 +410,9 @@ class Drafting:
     def _make_room(
         self, job: JobRecord, request: PlacementRequest, most: int = 1, within: Sequence[Sieve] = ()
     ) -> Made | None:
-        """Whose stop makes room for one more of the job, or for up to `most`; None when none would, or may."""
+        """Find victims whose capacity fits one to `limit` allocations of the job. Return None if preemption cannot
+        help.
+        """
         if job.spec.preemption == "Never":
             return None
         if not self._state.books.nodes.levels.any_below(job.spec.priority):
@@ -428,19 +426,22 @@ class Drafting:
         return made
 
     def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[Sieve]) -> bool:
-        """Whether its rules let it into free room once the nominated have arrived; a reservation may take too long."""
+        """Return whether affinity will admit the job to free capacity once the nominated allocations are placed.
+
+        Reservations are not waited for, because they may take too long.
+        """
         if not self._awaited or not (request.rules.neighbours.near or request.rules.spread):
             return False
         return Turn(self.table, job.id, request, within, self._held).best(job.id) is not None
 
     def _named(self, made: Made) -> Victims:
-        """Who has to leave."""
+        """Return the victims as (allocation, epoch) pairs."""
         books = self._state.books
         return tuple((books.allocation_of(row), books.attempts.epoch[row]) for row in made.rows)
 
     def _give_up(self, job: JobRecord, request: PlacementRequest) -> None:
         self.blocked[job.id] = None
-        # What is less important and in flight may be displaced as soon as it is placed, which makes no room by itself.
+        # Lower-priority placements in flight become possible victims once applied, although no capacity is freed.
         plain = job.spec.priority <= self._least_aloft and self._waits_for_room(job, request)
         if self._regime is not None:
             self._make_way(job, "full" if plain else "held")
@@ -448,7 +449,7 @@ class Drafting:
         self._drafter.stuck[job.id] = Stuck(job.version, plain, self._mark(plain=plain))
 
     def _waits_for_room(self, job: JobRecord, request: PlacementRequest) -> bool:
-        """Whether nothing but more room on a node can help, whatever rules between workloads come to say."""
+        """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
         if request.ports or request.gpu_thousandths or self._state.books.failures.repeated(job):
             return False
         return not self.table.is_ruled(request) or lacks_room(self._state, self.table, job.spec.priority, request)
@@ -458,10 +459,10 @@ class Drafting:
 
     @cached_property
     def _held_in_place(self) -> Held | None:
-        """What disruption budgets hold: the state does not change while a draft is made."""
+        """Attempts that disruption budgets protect. The state does not change during a cycle."""
         return self._state.books.budgets.held()
 
     @cached_property
     def _least_aloft(self) -> int:
-        """The lowest priority in flight."""
+        """The lowest priority of any placement in flight."""
         return self._drafter.flights.lowest_priority()

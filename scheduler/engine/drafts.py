@@ -1,7 +1,7 @@
-"""Draft a plan: decide what waits, against one reading of the state.
+"""Turn pending allocations into a plan.
 
-Owns: how pending work and placement meet, and what is left over.
-Must not know: the log, sessions, or how a plan is proposed.
+`Planner` lives as long as its replica and holds the caches. Each call of `Planner.plan` runs one `SchedulingCycle`
+against the applied state. The caller proposes the result, and apply checks it again.
 """
 
 from __future__ import annotations
@@ -13,15 +13,16 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.commands import Placement
-from scheduler.engine.aside import LINE_MAX, Aside
+from scheduler.engine.aside import LONG_QUEUE_JOBS, Aside
 from scheduler.engine.drafting import Drafting, Stuck
-from scheduler.engine.flights import Flight, Flights, Key, request_for
+from scheduler.engine.flights import Flight, Flights, Key
 from scheduler.engine.ledger import Booking
 from scheduler.engine.resources import Amounts
 from scheduler.engine.selectors import Flags
 from scheduler.engine.shares import whole
 from scheduler.engine.table import Table
 from scheduler.evaluations import next_attempt
+from scheduler.state.views import request_for
 
 if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
@@ -30,16 +31,18 @@ if TYPE_CHECKING:
 
 DRAFT_PLACEMENTS_MAX: Final = 256
 _LANDED: Final = 4
-"""So many that are no longer in flight cost as much to take in as one decision."""
+"""Retiring this many in-flight placements costs as much as one decision."""
 NOTHING: Final[Mapping[Key, Placement]] = {}
 
 
 class Draft(Struct, frozen=True):
-    """What to propose, and which jobs had allocations that fit nowhere.
+    """The outcome of one scheduling cycle.
 
-    `blocked`: their ids; why is worked out for whoever asks (`scheduler.explain`), not with every look.
-    `more`: ready work was left because of the limit, so draft again.
-    `ring_epoch`: of the owners it was drafted under.
+    Attributes:
+        placements: The placements to propose.
+        blocked: Ids of the jobs with unschedulable allocations. `scheduler.explain` computes the reasons on demand.
+        more: The cycle reached its limit with work left, so plan again.
+        ring_epoch: The epoch of the shard assignment that the plan is based on.
     """
 
     placements: tuple[Placement, ...]
@@ -49,9 +52,9 @@ class Draft(Struct, frozen=True):
 
 
 class Drafter:
-    """Drafts against one state, and remembers from one draft to the next what did not change.
+    """Make plans against one FSM, and cache what does not change between cycles.
 
-    What it remembers never changes what it decides: a new one drafts the same (tested).
+    The caches never affect a decision: a new planner makes the same plan.
     """
 
     def __init__(self, state: State) -> None:
@@ -59,17 +62,17 @@ class Drafter:
         self.flights = Flights(state)
         self.stuck: dict[str, Stuck] = {}
         self.aside = Aside()
-        state.books.jobs.line_up(state.books.jobs.waiting)  # whoever made way for another drafter
+        state.books.jobs.line_up(state.books.jobs.waiting)  # requeue the jobs that an earlier planner blocked
         self.era = object()
-        """Another one once none of those who fitted nowhere is known not to."""
+        """Replaced whenever all unschedulable jobs must be retried."""
         self._table: Table | None = None
         self._reserved: Reservation | None = None
         self._nominated: tuple[int, Mapping[Key, Placement]] = (-1, NOTHING)
-        """(log index, the state's nominations then)."""
+        """(log index, the nominations at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
-        """(log index, rows of attempts whose stop is or was in flight then, by allocation and epoch)."""
+        """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
         self._present: tuple[object, Flags] = (None, np.zeros(0, dtype=bool))
-        self.whole: Amounts = {}  # what all nodes have together
+        self.whole: Amounts = {}  # the total capacity of all nodes
 
     def draft(
         self,
@@ -83,25 +86,24 @@ class Drafter:
         takes: Callable[[str], bool] | None = None,
         regime: Hashable = None,
     ) -> Draft:
-        """Decide for allocations that may be placed now.
+        """Run one scheduling cycle over the allocations that are ready.
 
         Args:
-            now_ms: Unix milliseconds, for back-off alone.
-            limit: most placements in the draft.
-            absent: nodes without a live session, which get nothing.
-            in_flight: placements proposed but not yet applied; they are booked first, and their
-                allocations are not placed again.
-            skip: (allocation, attempt) pairs to leave alone, refused too often to try again now.
-            owner: the replica that decides, whose nodes are looked at first; "" = all nodes alike.
-            takes: whether a job is this decider's to place; None = every job is.
-            regime: another one once `takes` may answer differently though the state has the same owners.
+            now_ms: Unix milliseconds. Decides which back-offs have ended.
+            limit: The most placements in the plan.
+            absent: Nodes without a live session. They get no placements.
+            in_flight: Placements that are proposed but not yet applied. They are assumed first and not planned again.
+            skip: (allocation, attempt) pairs that were rejected too often to retry now.
+            owner: This replica, whose shard is preferred. Empty for no preference.
+            is_local: Whether this planner is responsible for a job. None means all jobs.
+            ownership: Changes whenever `is_local` may answer differently within one shard epoch.
 
         Raises:
-            JobError: planning failed on one job. Discard this planner: its caches may be half updated.
+            JobError: Planning failed on one job. Discard this planner: its caches may be half updated.
         """
         jobs = self.state.books.jobs
         jobs.promote(now_ms)
-        many = len(jobs.waiting) > LINE_MAX
+        many = len(jobs.waiting) > LONG_QUEUE_JOBS
         if self.aside and not many:
             jobs.line_up(self.aside.clear())
         if not jobs.lines.priorities() and not self.aside:
@@ -132,14 +134,14 @@ class Drafter:
         return Draft(tuple(drafting.made), tuple(drafting.blocked), more, self.state.books.shards.epoch)
 
     def _forget(self) -> None:
-        """Who fitted nowhere may fit now."""
+        """Make all unschedulable jobs eligible for a retry."""
         self.stuck.clear()
         self.era = object()
 
     def _is_idle(
         self, in_flight: Mapping[Key, Placement], skip: Collection[Key], takes: Callable[[str], bool] | None
     ) -> bool:
-        """Whether all that waits is in flight, to be left alone, or for others to place."""
+        """Return whether every ready allocation is in flight, skipped or another planner's."""
         jobs = self.state.books.jobs
         for name in jobs.lines:
             if takes is None or takes(name):
@@ -153,7 +155,7 @@ class Drafter:
         return True
 
     def _reservation(self) -> tuple[JobRecord, Reservation] | None:
-        """For whom room is kept; who fitted nowhere because of another reservation may fit now."""
+        """Return the active reservation. If it changed, unschedulable jobs are retried."""
         kept = self.state.books.reservations.standing()
         now = None if kept is None else kept[1]
         if now is not self._reserved:
@@ -162,7 +164,9 @@ class Drafter:
         return kept
 
     def _going(self, in_flight: Mapping[Key, Placement]) -> dict[int, None]:
-        """Rows of live attempts whose stop is in flight; a plan of unknown fate may outlast its victims."""
+        """Return the rows of live attempts whose preemption is in flight. A plan with an unknown outcome may outlast
+        them.
+        """
         if self._victims[0] != self.state.index:
             self._victims = self.state.index, {}
         rows, books = self._victims[1], self.state.books
@@ -174,14 +178,14 @@ class Drafter:
         return {row: None for victim in victims if (row := rows[victim]) is not None}
 
     def _awaited(self, nominated: Iterable[Key], in_flight: Mapping[Key, Placement]) -> list[Booking]:
-        """Bookings that wait for others to leave; of interest to rules between workloads alone."""
+        """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
         if not self.state.books.jobs.ruled:
             return []
         keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
         return [flight for key in keys if (flight := self.flights.get(key)) is not None]
 
     def _followed(self, absent: Sequence[str], owner: str, in_flight: Mapping[Key, Placement]) -> Table:
-        """The table as of the present state, with what is in flight booked on top."""
+        """Return the score table for the current state, with the in-flight placements assumed."""
         if self._table is None or not self._is_followed(self._table, absent, owner, in_flight):
             self._table = Table(self.state.world(absent, owner))
             world, nodes = self._table.world, self.state.books.nodes
@@ -198,7 +202,7 @@ class Drafter:
         return self._table
 
     def _is_followed(self, table: Table, absent: Sequence[str], owner: str, in_flight: Mapping[Key, Placement]) -> bool:
-        """Whether the table could take in what has changed since the last draft."""
+        """Update the table incrementally. Return False if it must be rebuilt."""
         books, world = self.state.books, table.world
         same = (
             books.nodes.topology() is world.topology
@@ -208,8 +212,8 @@ class Drafter:
         )
         nodes, landed = books.nodes, self.flights.landed(in_flight)
         if any(job.spec.gpu_thousandths for _, _, job, _ in self.flights.unknown(in_flight)):
-            return False  # which devices are left depends on the order of bookings
-        asked = (nodes, len(nodes), tuple(absent))  # a snapshot brings another table
+            return False  # the free devices depend on the order of the assumptions
+        asked = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
         if self._present[0] != asked:
             self._present = asked, nodes.present(absent)
             self.era = object()
@@ -217,6 +221,6 @@ class Drafter:
 
 
 def draft(state: State, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> Draft:
-    """One draft with nothing remembered; the rest of `options` as for `Drafter.draft`."""
+    """Make one plan with a new planner. `options` are those of `Planner.plan`."""
     flying = {(placement.allocation, placement.attempt): placement for placement in in_flight}
     return Drafter(state).draft(now_ms, in_flight=flying, **options)

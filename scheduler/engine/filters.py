@@ -1,10 +1,7 @@
-"""Filters: which nodes can take a request, and the first reason why not.
+"""Feasibility checks: find the nodes that can take a request, and the first reason why each other node cannot.
 
-Owns: the filters' names, their order, and what each compares.
-Must not know: scores, or how a decision is shown.
-
-A node's *verdict* is the position of the first filter it fails in `filters_of` the request, or `FITS`.
-The hard rules are the ones that apply checks again (`scheduler.state.planning`).
+A node's verdict is the position in `filter_names(request)` of the first filter that it fails, or `FITS`. Apply checks
+the same hard rules again (`scheduler.state.apply.plan_apply`).
 """
 
 from __future__ import annotations
@@ -20,8 +17,8 @@ from scheduler.engine import between, gpus, marks, profiles, resources, spread
 from scheduler.engine import ports as host_ports
 from scheduler.engine.between import Ground
 from scheduler.engine.groups import Crowd, Sieve, passing
-from scheduler.engine.selectors import ByResource, Topology
-from scheduler.engine.world import Flags, Int64s, PlacementRequest, World
+from scheduler.engine.selectors import ByResource, Flags, Int64s, Topology
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.model import POOL_LABEL, NeighbourTerm, NodeTerm, Requirement, SpreadConstraint, Taint
 from scheduler.taints import spelled
 from scheduler.units import format_gpu
@@ -34,7 +31,7 @@ FILTERS: Final = (
     "ports",
     *BETWEEN,
 )
-"""Those of every request; each named resource that one asks for is a filter too (`filters_of`)."""
+"""The filters of every request. Each named resource that a request needs adds another (`filter_names`)."""
 FITS: Final = 255
 _RESOURCES_END: Final = FILTERS.index(RESOURCES[-1]) + 1
 
@@ -42,42 +39,42 @@ Verdicts = NDArray[np.uint8]
 
 
 def filters_of(request: PlacementRequest) -> tuple[str, ...]:
-    """The names of the filters that a request has to pass, in order."""
+    """Return the names of the request's filters, in order."""
     if not request.extended:
         return FILTERS
     return (*FILTERS[:_RESOURCES_END], *sorted(request.extended), *FILTERS[_RESOURCES_END:])
 
 
 def counted(verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
-    """How many nodes fail each filter first."""
+    """Count the nodes by the first filter that they fail."""
     found = np.bincount(verdicts, minlength=FITS + 1).tolist()
     return dict(zip(filters_of(request), found, strict=False))
 
 
 def port_free(world: World, ports: Sequence[int]) -> Flags:
-    """Where every port is free."""
+    """Return the nodes on which all the ports are free."""
     return host_ports.free(ports, world.ports, len(world))
 
 
 def gpu_free(world: World, thousandths: int) -> Flags:
-    """Where so much of the GPUs is left."""
+    """Return the nodes with this much free GPU."""
     if not thousandths:
         return np.ones(len(world), dtype=bool)
     return np.zeros(len(world), dtype=bool) if world.gpus is None else gpus.room(world.gpus, thousandths)
 
 
 def ground(world: World) -> Ground:
-    """What rules of labels and neighbours look at."""
+    """Return the part of the view that constraints need."""
     return Ground(world.names, world.topology or Topology(world.labels, len(world)), world.taints)
 
 
 def verdicts(world: World, request: PlacementRequest, used: ByResource) -> Verdicts:
-    """The first failing filter of every node, `FITS` where there is none.
+    """Return each node's first failing filter, or `FITS`.
 
     Args:
-        world: the nodes.
-        request: what is to be placed.
-        used: booked amounts by resource, instead of the world's own.
+        view: The nodes.
+        request: The allocation to place.
+        used: Allocated amounts by resource. Used instead of `view.used`.
     """
     rules = [passing(sieves, len(world)) for sieves in between_workloads(world, request)]
     passes = [*of_nodes(world, request, used), *rules]
@@ -88,7 +85,7 @@ def verdicts(world: World, request: PlacementRequest, used: ByResource) -> Verdi
 
 
 def of_nodes(world: World, request: PlacementRequest, used: ByResource) -> list[Flags]:
-    """What each filter before those of `BETWEEN` lets pass; arguments as for `verdicts`."""
+    """Return one mask for each filter before `WORKLOAD_FILTERS`. The arguments are those of `verdicts`."""
     passes: list[Flags] = [world.ready, world.present, *by_marks(world, request)]
     for name in filters_of(request)[len(passes) : _RESOURCES_END + len(request.extended)]:
         _, free = amounts(world, used, name)
@@ -99,12 +96,12 @@ def of_nodes(world: World, request: PlacementRequest, used: ByResource) -> list[
 
 
 def asked(world: World, request: PlacementRequest, resource: str) -> int:
-    """How much of a resource the request needs."""
+    """Return how much of a resource the request needs."""
     return request.extended.get(resource) or request.need[world.resources.index(resource)]
 
 
 def amounts(world: World, used: ByResource, resource: str) -> tuple[Int64s, Int64s]:
-    """What one request may have of a resource on each node, if that were empty, and now; nothing where none has any."""
+    """Return how much of a resource one request can get on each node: (if the node were empty, now)."""
     if resource not in world.resources:
         nothing = np.zeros(len(world), dtype=np.int64)
         return nothing, nothing
@@ -117,7 +114,7 @@ def amounts(world: World, used: ByResource, resource: str) -> tuple[Int64s, Int6
 
 
 def large_enough(world: World, need: Sequence[int]) -> Flags:
-    """Which nodes have themselves what is needed: overcommit lets requests share a node, and makes none larger."""
+    """Return the nodes whose physical capacity covers `need`. Overcommit never lets one request exceed a node."""
     enough = np.ones(len(world), dtype=bool)
     for largest, amount in zip(world.largest, need, strict=False):
         enough &= largest >= amount
@@ -125,7 +122,7 @@ def large_enough(world: World, need: Sequence[int]) -> Flags:
 
 
 def by_marks(world: World, request: PlacementRequest) -> list[Flags]:
-    """What pool, selector, node affinity, taints and the profile let pass."""
+    """Return the masks of pool, node selector, node affinity, taints and profile. None depends on allocations."""
     return [
         marks.in_pool(request.pool, world.labels, len(world)),
         marks.selected(request.selector, world.labels, len(world)),
@@ -136,7 +133,7 @@ def by_marks(world: World, request: PlacementRequest) -> list[Flags]:
 
 
 def between_workloads(world: World, request: PlacementRequest) -> list[list[Sieve]]:
-    """What each filter of `BETWEEN` lets pass; nothing to ask while no job has such rules."""
+    """Return the domain filters for each of `WORKLOAD_FILTERS`. They are empty while no job has such rules."""
     if world.crowd is None and not between.crosses(request.rules):
         return [[]] * len(BETWEEN)
     nodes, there = ground(world), world.crowd or Crowd()
@@ -144,12 +141,12 @@ def between_workloads(world: World, request: PlacementRequest) -> list[list[Siev
 
 
 def is_welcome(world: World, request: PlacementRequest, slot: int) -> bool:
-    """Whether rules between workloads let a request onto one node."""
+    """Return whether pod affinity and topology spread allow the request on one node."""
     return all(sieve.admits(slot) for sieves in between_workloads(world, request) for sieve in sieves)
 
 
 def need_and_have(world: World, request: PlacementRequest, slot: int, verdict: int) -> tuple[int | str, int | str]:
-    """What the filter wanted and what the node had: numbers for resources, else words."""
+    """Return what a failed filter required and what the node had: numbers for resources, text otherwise."""
     name = filters_of(request)[verdict]
     if name in RESOURCES or name in request.extended:
         _, free = amounts(world, world.used, name)
@@ -169,12 +166,14 @@ def need_and_have(world: World, request: PlacementRequest, slot: int, verdict: i
     if name in ("topology-spread", "affinity") and (homeless := domains_missing(world, request, slot)):
         return f"a label {', '.join(homeless)}", "none"
     if name == "topology-spread":
-        return "; ".join(map(spread_spelled, spread.hard(request.rules.spread))), "too many of its kind in its domain"
+        return "; ".join(
+            map(spread_spelled, spread.hard(request.rules.spread))
+        ), "too many matching workloads in its domain"
     if name == "affinity":
-        return f"near {'; '.join(map(neighbour_spelled, request.rules.neighbours.near))}", "none there"
+        return f"near {'; '.join(map(neighbour_spelled, request.rules.neighbours.near))}", "no match in its domain"
     if name == "anti-affinity":
         rules = "; ".join(map(neighbour_spelled, request.rules.neighbours.apart))
-        return f"apart from {rules}" if rules else "nothing there that has to be apart from it", "such work is there"
+        return f"apart from {rules}" if rules else "no workload with anti-affinity to it", "a conflicting workload"
     if name == "gpu":
         left = "none" if world.gpus is None else gpus.spelled_free(world.gpus[slot].tolist())
         return f"{format_gpu(request.gpu_thousandths)} GPU", f"{left} free"
@@ -182,23 +181,23 @@ def need_and_have(world: World, request: PlacementRequest, slot: int, verdict: i
         repelling = [spelled(taint) for taint in repelled_by(world, request, slot)]
         return f"a toleration of {', '.join(repelling)}", f"tainted {', '.join(repelling)}"
     if name == "profile":
-        return f"the filter of profile {profiles.profile_of(world, request).name}", "left out by it"
+        return f"the filter of profile {profiles.profile_of(world, request).name}", "rejected by the filter"
     taken = [port for port in request.ports if slot in world.ports.get(port, ())]
     return f"ports {_listed(request.ports)}", f"taken: {_listed(taken)}"
 
 
 def pool_of(world: World, slot: int) -> str:
-    """The pool of a node."""
+    """Return the pool of a node."""
     return next(value for (key, value), holders in world.labels.items() if key == POOL_LABEL and slot in holders)
 
 
 def repelled_by(world: World, request: PlacementRequest, slot: int) -> list[Taint]:
-    """Hard taints of a node that the request does not tolerate."""
+    """Return the node's hard taints that the request does not tolerate."""
     return [taint for taint in marks.untolerated(request.tolerations, world.taints) if slot in world.taints[taint]]
 
 
 def domains_missing(world: World, request: PlacementRequest, slot: int) -> list[str]:
-    """Topology keys of hard spread constraints and of required neighbours for which a node has no label."""
+    """Return the topology keys of hard spread constraints and required pod affinity that the node has no label for."""
     rules, topology = request.rules, ground(world).topology
     keys = [each.topology_key for each in spread.hard(rules.spread)]
     keys += [term.topology_key for term in rules.neighbours.near]
@@ -206,34 +205,34 @@ def domains_missing(world: World, request: PlacementRequest, slot: int) -> list[
 
 
 def labels_missing(world: World, request: PlacementRequest, slot: int) -> list[tuple[str, str]]:
-    """Labels of the selector that a node does not have."""
+    """Return the labels of the node selector that the node lacks."""
     return [label for label in request.selector if slot not in world.labels.get(label, {})]
 
 
 def requirement_spelled(row: Requirement) -> str:
-    """``disk In ssd,nvme``."""
+    """Format a requirement, such as ``disk In ssd,nvme``."""
     return f"{row.key} {row.operator} {','.join(row.values)}".rstrip()
 
 
 def term_spelled(term: NodeTerm) -> str:
-    """A term of node affinity, in one line."""
+    """Format a node affinity term."""
     return " and ".join(map(requirement_spelled, (*term.match_expressions, *term.match_fields)))
 
 
 def neighbour_spelled(term: NeighbourTerm) -> str:
-    """A term about neighbours, in one line."""
+    """Format a pod affinity term."""
     rows = () if term.label_selector is None else term.label_selector.requirements()
-    return f"{' and '.join(map(requirement_spelled, rows)) or 'any work'} in its {term.topology_key}"
+    return f"{' and '.join(map(requirement_spelled, rows)) or 'any workload'} in its {term.topology_key}"
 
 
 def spread_spelled(constraint: SpreadConstraint) -> str:
-    """A spread constraint, in one line."""
+    """Format a topology spread constraint."""
     least = f" with {constraint.min_domains} domains" if constraint.min_domains else ""
     return f"a skew of at most {constraint.max_skew} over {constraint.topology_key}{least}"
 
 
 def labels_listed(labels: Sequence[tuple[str, str]]) -> str:
-    """``key=value, key=value``."""
+    """Format labels as ``key=value, key=value``."""
     return ", ".join(f"{key}={value}" for key, value in labels)
 
 

@@ -1,17 +1,3 @@
-"""Fragmentation: how much of the idle GPUs the usual work could not use.
-
-Owns: that measure, and its gradient, by which a demand goes where it spoils least.
-Must not know: who asks, or how ties fall.
-
-After Weng et al., "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient Descent"
-(USENIX ATC 2023), §3–§4: a node's fragmentation is the idle GPU that a task drawn from the usual work cannot use, as an
-expectation over that work.  A task uses nothing of a node that lacks the processors or the number of GPUs;
-else all devices that have its share left.  Tasks without GPUs use none.
-
-Everything is counted in thousandths of a GPU times tasks, so it is exact in integers.  What one device is worth depends
-only on what is left of it and on the processors left: so it is looked up, not worked out.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -27,11 +13,18 @@ _WIDTH: Final = WHOLE + 1
 
 
 class UsualWork:
-    """What idle GPUs are good for, by the work that is usually asked for.
+    """Measure GPU fragmentation against the typical mix of requests.
+
+    A node's fragmentation is the expected amount of idle GPU that a task drawn from the mix cannot use. A task can use
+    the devices that have its share free, provided that the node has enough CPU and GPUs for it. See Weng et al.,
+    "Beware of Fragmentation" (USENIX ATC 2023), §3-4.
+
+    Amounts are thousandths of a GPU times tasks, so they are exact integers. The usable amount of a device depends only
+    on its free share and the node's free CPU, so it is precomputed.
 
     Args:
-        kinds: (millicores, thousandths of a GPU, count) of each kind of request.
-        devices: the most GPUs that a node has.
+        kinds: (millicores, thousandths of a GPU, count) for each request size.
+        devices: The largest number of GPUs on any node.
     """
 
     def __init__(self, kinds: Sequence[tuple[int, int, int]], devices: int) -> None:
@@ -50,7 +43,7 @@ class UsualWork:
 
     @staticmethod
     def _summed(tasks: Int64s, amounts: Int64s) -> Int64s:
-        """From tasks that need exactly so much to what all that need no more could use; flat."""
+        """Turn task counts by exact need into a flat table of usable amounts by free CPU and free GPU."""
         usable: Int64s = tasks.cumsum(axis=0).cumsum(axis=1) * amounts
         return usable.ravel()
 
@@ -66,9 +59,9 @@ class UsualWork:
         return gpus.by_node(gpus_free) * self.tasks - usable
 
     def spoiled(self, cpu_free: Int64s, gpus_free: Int64s, cpu: int, thousandths: int, step: int) -> Int64s:
-        """How much one demand would add to each node's fragmentation: thousandths of a GPU, in whole steps.
+        """Return the fragmentation that one request would add to each node, in units of `step` thousandths.
 
-        It says nothing of nodes without room.
+        The value is meaningless for nodes on which the request does not fit.
         """
         after = self.fragmented(cpu_free - cpu, gpus.without(gpus_free, thousandths))
         added = after - self.fragmented(cpu_free, gpus_free)
@@ -77,9 +70,9 @@ class UsualWork:
         return steps
 
     def _each(self, row: Int64s, free: Int64s) -> Int64s:
-        """What devices with so much left are worth to tasks of one GPU or less."""
+        """Return how much of each device is usable by tasks that need at most one GPU."""
         return self._one.take((row * _WIDTH)[:, None] + free)
 
     def _together(self, row: Int64s, whole: Int64s) -> Int64s:
-        """What so many whole devices are worth to tasks of several."""
+        """Return how much of `whole` idle devices is usable by multi-GPU tasks."""
         return self._several.take(row * (self._devices + 1) + whole)

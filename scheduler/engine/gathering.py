@@ -1,9 +1,7 @@
-"""Gangs whose members have to be near each other, or prefer to: for how many there is room in one place.
+"""Find topology domains that are large enough for a whole gang.
 
-Owns: the domains that are too small for all of a gang.
-Must not know: which node is the best, or what is done about a gang that fits nowhere.
-
-The first of them chooses the domain for all, and the best node for one may be where the others have no room.
+With pod affinity, the first member picks the domain for all. The best node for that member may be in a domain where the
+others do not fit, so such domains are filtered out first.
 """
 
 from __future__ import annotations
@@ -27,29 +25,30 @@ if TYPE_CHECKING:
 
 
 def together(world: World, request: PlacementRequest, alone: Int64s, *preferred: Int64s) -> Int64s:
-    """For how many there is room at once if the first goes to each node; `alone`: for how many on each by itself.
+    """Return, for each node, how many members fit in total if the first goes there.
 
-    They stay in one domain of each topology that they require, and of the `preferred` ones.
+    `per_node` is the number that fit on each node. The members stay within one domain of every required topology and of
+    the `preferred` ones.
     """
     about = filters.ground(world), request, world.crowd or Crowd()
     for place in between.scatters(*about):
         inside = np.flatnonzero((alone > 0) & (place >= 0))
         one = np.full(int(place.max(initial=-1)) + 1, -1)
-        one[place[inside]] = inside  # of each domain the last
+        one[place[inside]] = inside  # the last node of each domain
         alone = np.where(place < 0, alone, 0)
         alone[one[one >= 0]] = 1
     found = np.full(len(alone), alone.sum())
     for place in (*between.gathers(*about), *preferred):
         sums = np.bincount(place + 1, alone, minlength=1).astype(np.int64)
-        sums[0] = 0  # of nodes that are in no domain
+        sums[0] = 0  # nodes without a domain
         found = np.minimum(found, sums[place + 1])
     return found
 
 
 def roomy(state: State, table: Table, job: JobRecord, request: PlacementRequest, count: int) -> list[Sieve]:
-    """Lets pass the nodes around which `count` of a job have room, or would if as unimportant work as will do went.
+    """Return a filter for the nodes whose domain fits `count` members, preempting as few priorities as needed.
 
-    Nothing is to be sifted where that is none of them, or each may go anywhere.
+    The list is empty if the gang has no required pod affinity or no domain is large enough.
     """
     if not request.rules.neighbours.near:
         return []
@@ -65,7 +64,9 @@ def roomy(state: State, table: Table, job: JobRecord, request: PlacementRequest,
 
 
 def preferred(table: Table, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, Sieve]]:
-    """Topologies in which a gang prefers one domain, small to large, with the nodes in whose domain `count` fit now."""
+    """Yield the gang's preferred topologies, smallest first, each with a filter for the domains that fit `count`
+    now.
+    """
     world = table.world
     for place in between.rather_gathers(filters.ground(world), request, world.crowd or Crowd()):
         enough = together(world, request, _rooms_now(table, request), place) >= count
@@ -74,29 +75,29 @@ def preferred(table: Table, request: PlacementRequest, count: int) -> Iterator[t
 
 
 def around(place: Int64s, slot: int) -> Sieve:
-    """Lets pass the domain of one node."""
+    """Return a filter that passes the domain of one node."""
     return Sieve(place, np.arange(int(place.max()) + 2) == place[slot])
 
 
 def excluding(table: Table, slots: list[int]) -> list[Sieve]:
-    """Return the sieves that reject these nodes."""
+    """Return filters that reject these nodes."""
     return [_only(table, ~np.isin(np.arange(len(table.world)), slots))] if slots else []
 
 
 def _only(table: Table, nodes: Flags) -> Sieve:
-    """Lets pass these nodes, by the topology's own numbering: it keeps an index of each one that it meets."""
+    """Return a filter that passes these nodes. It reuses `Topology.per_node`, since each new array would be cached."""
     return Sieve(filters.ground(table.world).topology.each(), np.append(nodes, False))
 
 
 def _rooms_now(table: Table, request: PlacementRequest) -> Int64s:
-    """`_rooms` while nobody leaves."""
+    """Like `_feasible_counts`, without preemption."""
     alone = _rooms(table, request, table.ledger.left, table.ledger.gpus())
     alone[table.taken_ports(request)] = 0
     return alone
 
 
 def _rooms(table: Table, request: PlacementRequest, left: Int64s, devices: Int64s | None) -> Int64s:
-    """`rooms` where the request may go at all."""
+    """Like `fit_counts`, but 0 on infeasible nodes."""
     fits = (table.kind(request).worth > LEAST) & (table.ledger.free > LEAST)
     for sieves in filters.between_workloads(table.world, request):
         fits &= passing(sieves, len(fits))
@@ -104,7 +105,7 @@ def _rooms(table: Table, request: PlacementRequest, left: Int64s, devices: Int64
 
 
 def rooms(request: PlacementRequest, left: ByResource, devices: Int64s | None) -> Int64s:
-    """For how many like it each node has room by itself, with so much `left` of amounts and GPUs."""
+    """Return how many copies of the request fit on each node, given the free amounts and GPUs."""
     found: Int64s = np.minimum.reduce(
         [left[resource] // amount for resource, amount in enumerate(request.need) if amount]
     )

@@ -1,10 +1,7 @@
-"""GPUs: what nodes have left of them, what work asks for, and where it fits.
+"""GPU fit, device assignment and fragmentation.
 
-Owns: the arithmetic of whole and shared GPUs, and which devices a workload gets.
-Must not know: why one place is better than another.
-
-Amounts are thousandths of one GPU.  Work asks for whole GPUs, which it then has alone, or for a share of a single
-one.  All GPUs of a node are of one model.
+Amounts are thousandths of one GPU. A request is either whole GPUs, used exclusively, or a share of a single GPU. All
+GPUs of a node are the same model. `free` arrays have the shape (nodes, devices), or (devices,) for one node.
 """
 
 from __future__ import annotations
@@ -22,25 +19,25 @@ WHOLE: Final = 1000
 
 
 def asked(thousandths: int) -> tuple[int, int]:
-    """How many GPUs a job asks for, and how much of each."""
+    """Split a request into (number of GPUs, thousandths of each)."""
     return (thousandths // WHOLE, WHOLE) if thousandths >= WHOLE else (int(thousandths > 0), thousandths)
 
 
 def by_node(of_devices: Int64s | Flags) -> Int64s:
-    """Sums of (nodes, devices) over the devices; `sum` takes three times as long along so short an axis."""
+    """Sum a (nodes, devices) array over its devices. `sum` is three times slower on such a short axis."""
     sums: Int64s = np.einsum("ij->i", of_devices, dtype=np.int64)
     return sums
 
 
 def room(free: Int64s, thousandths: int) -> Flags:
-    """The nodes of (nodes, devices) `free` that have so much left."""
+    """Return the nodes on which the request fits."""
     gpus, share = asked(thousandths)
     enough: Flags = by_node(free >= max(share, 1)) >= gpus
     return enough
 
 
 def missing(free: Int64s, thousandths: int) -> Int64s:
-    """By node, how much of what is asked for it lacks: thousandths; of a share, on the device that has most left."""
+    """Return the thousandths that each node lacks. A share is compared with the emptiest device."""
     gpus, share = asked(thousandths)
     whole = np.maximum(gpus - np.count_nonzero(free >= WHOLE, axis=1), 0) * WHOLE
     short: Int64s = whole if share == WHOLE else np.clip(share - free.max(axis=1, initial=0), 0, share)
@@ -48,25 +45,25 @@ def missing(free: Int64s, thousandths: int) -> Int64s:
 
 
 def has(free: Int64s, thousandths: int) -> bool:
-    """`room` for the devices of one node."""
+    """Return whether the request fits on one node."""
     gpus, share = asked(thousandths)
     return int(np.count_nonzero(free >= max(share, 1))) >= gpus
 
 
 def times(free: Int64s, thousandths: int, most: int) -> int:
-    """How many that ask for so much find room on the devices of one node, `most` at most."""
+    """Return how many copies of the request fit on one node, up to `limit`."""
     gpus, share = asked(thousandths)
     return min(most, int((np.maximum(free, 0) // share).sum()) // gpus) if gpus else most
 
 
 def counts(free: Int64s | None, thousandths: int) -> Int64s | int:
-    """For how many that ask for so much each of (nodes, devices) `free` has room; None: no node has any GPU."""
+    """Return how many copies of the request fit on each node. `free` is None if no node has GPUs."""
     number, share = asked(thousandths)
     return 0 if free is None else (np.maximum(free, 0) // share).sum(axis=1) // number
 
 
 def without(free: Int64s, thousandths: int) -> Int64s:
-    """What would be left of (nodes, devices) `free` after this too, as `devices` gives it; anything without room."""
+    """Return `free` after placing the request on every node. Rows where it does not fit are meaningless."""
     gpus, share = asked(thousandths)
     if not gpus:
         return free
@@ -81,15 +78,15 @@ def without(free: Int64s, thousandths: int) -> Int64s:
 
 
 def share_of(free: Int64s, thousandths: int) -> GpuShare:
-    """What somebody who asks for so much gets of a node that has it."""
+    """Assign devices on a node where the request fits."""
     gpus, share = asked(thousandths)
     return GpuShare(devices(free, gpus, share), share)
 
 
 def left_after(free: Int64s, thousandths: int) -> Int64s:
-    """What one node's devices have left for others once somebody has so much of them.
+    """Return one node's free devices after the request.
 
-    Where that is not there yet all that there is counts as taken, since it is waited for.
+    If the request does not fit yet, it is waiting for those devices, so nothing is left for others.
     """
     left = free.copy()
     if not has(free, thousandths):
@@ -100,26 +97,26 @@ def left_after(free: Int64s, thousandths: int) -> Int64s:
 
 
 def fullness(free: Int64s, unit: int) -> Int64s:
-    """How few of the GPUs of a node are left, next to the node with the most: 0..unit."""
+    """Score each node from 0 to `unit` by how little GPU it has free, relative to the emptiest node."""
     left = by_node(np.maximum(free, 0))
     return unit - left * unit // max(int(left.max(initial=0)), 1)
 
 
 def spelled_free(free: Sequence[int]) -> str:
-    """What is left of a node's devices, in words."""
+    """Format a node's free devices, such as ``1 + 0.5``."""
     left = [format_gpu(thousandths) for thousandths in sorted(free, reverse=True) if thousandths > 0]
     return " + ".join(left) or "none"
 
 
 class GpuRoom:
-    """What is left of all nodes' GPUs, by slot."""
+    """The free GPU capacity of all nodes, by slot."""
 
     def __init__(self) -> None:
         self._free = np.zeros((0, 0), dtype=np.int64)
         self._counts: dict[int, int] = {}
 
     def put(self, slot: int, count: int) -> None:
-        """The node has so many GPUs from now on.  What is held stays held, also of one that is gone."""
+        """Set a node's number of GPUs. Allocated shares stay allocated, even on a removed device."""
         before = self._counts.get(slot, 0)
         if count != before:
             self._reach(slot, count)
@@ -134,14 +131,16 @@ class GpuRoom:
             self._free = np.pad(self._free, ((0, more), (0, max(0, devices - width))))
 
     def free(self, nodes: int) -> Int64s | None:
-        """(nodes, devices): thousandths left, below 0 of one that is held but gone; None where no node has GPUs."""
+        """Return the free thousandths, or None if no node has GPUs. A removed device that is still in use is
+        negative.
+        """
         if not self._counts:
             return None
         self._reach(nodes - 1, 0)
         return self._free[:nodes]
 
     def whole(self, nodes: int) -> Int64s | None:
-        """`free` as if nothing were booked."""
+        """Return `free` as if nothing were allocated."""
         free = self.free(nodes)
         if free is None:
             return None
@@ -149,45 +148,45 @@ class GpuRoom:
         return np.where(np.arange(free.shape[1]) < counts[:, None], WHOLE, 0)
 
     def slots(self, devices: int = 1) -> list[int]:
-        """The nodes that have at least so many GPUs, in no particular order."""
+        """Return the nodes with at least this many GPUs, in no particular order."""
         return [slot for slot, count in self._counts.items() if count >= devices]
 
     def free_of(self, slot: int) -> list[int]:
-        """The same for one node."""
+        """Return the free thousandths of one node's devices."""
         self._reach(slot, 0)
         free: list[int] = self._free[slot].tolist()
         return free
 
     def fits(self, slot: int, thousandths: int) -> bool:
-        """Whether a node has so much left."""
+        """Return whether the request fits on a node."""
         self._reach(slot, 0)
         return has(self._free[slot], thousandths)
 
     def take(self, slot: int, thousandths: int) -> GpuShare:
-        """Book GPUs on a node that has them; the same ones on every replica."""
+        """Allocate GPUs on a node where they fit. Every replica picks the same devices."""
         held = share_of(self._free[slot], thousandths)
         self.hold(slot, held)
         return held
 
     def hold(self, slot: int, held: GpuShare | None) -> None:
-        """Book what is held already."""
+        """Mark an existing assignment as allocated."""
         if held is not None:
             self._reach(slot, max(held.devices) + 1)
             self._free[slot, list(held.devices)] -= held.thousandths
 
     def give_back(self, slot: int, held: GpuShare | None) -> None:
-        """Free what `take` booked."""
+        """Free an assignment."""
         if held is not None:
             self._free[slot, list(held.devices)] += held.thousandths
 
 
 def devices(free: Int64s, gpus: int, share: int) -> tuple[int, ...]:
-    """Devices for a demand that fits: whole ones from the first on, a share where it leaves least.
+    """Pick the devices for a request that fits: the first idle ones for whole GPUs, the tightest fit for a share.
 
     Args:
-        free: thousandths left of each device of the node.
-        gpus: how many are asked for.
-        share: how much of each.
+        free: Free thousandths of each device of the node.
+        gpus: The number of devices.
+        share: Thousandths of each.
     """
     if not gpus:
         return ()

@@ -1,11 +1,8 @@
-"""Workloads that are there already, as rules between workloads see them.
+"""Count existing workloads by topology domain, for pod affinity and topology spread.
 
-Owns: counting them by domain of a topology, and keeping those counts up.
-Must not know: which rule counts, or where workloads are recorded.
-
-Work that no rule can tell apart (a job's attempts, mostly) is one *group* with a count by node.  What a rule asks is
-a *tally*: a sum by domain, worked out once and then changed with every workload that comes or goes.  So a rule costs
-as much as there are domains, not workloads.
+Workloads that no rule can tell apart, usually the attempts of one job, form a `WorkloadGroup`. A rule reads a
+`DomainCounter`, which is computed once and then updated whenever a workload starts or ends. So the cost of a rule
+depends on the number of domains, not of workloads.
 """
 
 from __future__ import annotations
@@ -22,13 +19,13 @@ from scheduler.model import LabelSelector, Neighbours
 
 NO_NEIGHBOURS: Final = Neighbours()
 RULED: Final = "ruled"
-"""Marks groups that have rules about others."""
+"""The index key of groups that have pod affinity rules."""
 CELLS_MAX: Final = 1 << 22
-"""Domains in all tallies together; beyond, the oldest tallies are forgotten."""
+"""The most domains in all counters together. Beyond it, the counters are dropped."""
 
 
 class Counts(dict[int, int]):
-    """How many workloads of one kind are on each node: slot → at least 1."""
+    """Node slot -> number of workloads. Nodes without any are absent."""
 
     __slots__ = ("_dense", "_worth")
 
@@ -37,7 +34,7 @@ class Counts(dict[int, int]):
         self._worth: Callable[[int], int] = int
 
     def add(self, slot: int, number: int) -> None:
-        """So many more, or fewer."""
+        """Add `number`, which may be negative, to a node's count."""
         after = self.get(slot, 0) + number
         assert after >= 0, "workloads on a node cannot be negative"
         if after:
@@ -51,11 +48,11 @@ class Counts(dict[int, int]):
                 self._dense = None
 
     def dense(self, count: int, worth: Callable[[int], int]) -> Int32s:
-        """What the workloads of each of `count` nodes are worth; kept up from now on, and not to be written to.
+        """Return `value(count)` for every node. The array is read-only and is kept up to date from now on.
 
         Args:
-            count: of nodes.
-            worth: of so many on one node, 0 for none; the same function each time.
+            count: The number of nodes.
+            value: Maps a node's count to a value, and 0 to 0. Must be the same function on every call.
         """
         if self._dense is None or len(self._dense) != count:
             self._worth = worth
@@ -65,16 +62,16 @@ class Counts(dict[int, int]):
 
 
 class Group(Struct, frozen=True, gc=False):
-    """Workloads alike in all that rules look at."""
+    """Workloads with the same namespace, labels and pod affinity rules."""
 
     namespace: str
     labels: Mapping[str, str]
     counts: Mapping[int, int]
-    """Node slot → how many run there."""
+    """Node slot -> number of workloads."""
     rules: Neighbours = Neighbours()
 
     def marks(self) -> list[Hashable]:
-        """By which the group can be found: its labels, `RULED`, and whom it has to be apart from (`against`)."""
+        """Return the group's index keys: its labels, `HAS_RULES` and one `anti_affinity_key` per term."""
         if self.rules == NO_NEIGHBOURS:
             return [*self.labels.items()]
         terms = (term.label_selector for term in self.rules.apart)
@@ -82,96 +79,96 @@ class Group(Struct, frozen=True, gc=False):
 
 
 def label_of(selector: LabelSelector | None) -> tuple[str, str] | None:
-    """A label without which a workload is not selected, if there is one."""
+    """Return a label that every selected workload must have, if there is one."""
     rows = () if selector is None else selector.requirements()
     return next(((row.key, row.values[0]) for row in rows if row.operator == "In" and len(row.values) == 1), None)
 
 
 def against(label: tuple[str, str] | None) -> Hashable:
-    """Marks groups that have to be apart from workloads with this label; None: from some without one in particular."""
+    """Return the index key of groups with anti-affinity to `label`. None stands for selectors without a fixed label."""
     return "against", label
 
 
 Weigh = Callable[[Group], int]
-"""How much each workload of a group counts for a rule; 0: not at all."""
+"""Returns the weight of each workload of a group. 0 means that the group is not counted."""
 
 
 class Question(Struct, frozen=True):
-    """What a rule asks about workloads."""
+    """Describes which workloads a rule counts."""
 
     name: Hashable
-    """The same name, the same question; it may hold the `id` of `about`."""
+    """The cache key. It may contain `id(subject)`."""
     about: object
-    """Kept as long as the answer."""
+    """Kept alive as long as the counter, so that its `id` is not reused."""
     weigh: Weigh
     among: Sequence[Hashable] | None = None
-    """Marks of which a group needs one to count; None: any group may."""
+    """Only groups with one of these index keys can count. None means any group."""
 
 
 class Tally:
-    """The answer: workloads by domain."""
+    """The result of a `CountQuery`: weighted workloads by domain."""
 
     def __init__(self, question: Question, place: Int64s, counted: Flags | None) -> None:
         self.question = question
         self.place = place
         domains = int(place.max(initial=-1)) + 1
         self.sums = np.zeros(domains + 1, dtype=np.int64)
-        """By domain; the last, always 0, is found by the -1 of nodes that are in none."""
+        """By domain. The extra last entry is always 0 and is indexed by the -1 of nodes without a domain."""
         inside = place if counted is None else place[counted]
         self.present = np.flatnonzero(np.bincount(inside[inside >= 0], minlength=domains))
-        """Domains with a node that counts."""
+        """Domains with at least one eligible node."""
         self._counted = counted
 
     def domain(self, slot: int) -> int:
-        """Where workloads of a node count, -1 for nowhere."""
-        # A node that is newer than the tally makes the topology, and so this answer, outdated.
+        """Return the domain in which a node's workloads count, or -1."""
+        # A node that is newer than the counter invalidates the topology, and the counter with it.
         if slot < len(self.place) and (self._counted is None or self._counted.item(slot)):
             return self.place.item(slot)
         return -1
 
     def add(self, slot: int, weight: int) -> None:
-        """Workloads came to a node, or left it."""
+        """Add `weight`, which may be negative, to a node's domain."""
         domain = self.domain(slot)
         if domain >= 0:
             self.sums[domain] += weight
 
 
 class Others(Protocol):
-    """Workloads that nobody but a decider counts (`engine.assumed`)."""
+    """Workloads that only one planner counts (`AssumedWorkloads`)."""
 
     def beside(self, tally: Tally) -> Int64s:
-        """What a tally comes to with them."""
+        """Return a counter's sums including these workloads."""
         ...
 
 
 class Crowd:
-    """All groups, and the tallies that rules asked for.
+    """All workload groups, and the counters that rules have requested.
 
     Attributes:
-        era: another one once jobs may count for other tallies than they did.
+        generation: Changes whenever jobs may count towards different counters than before.
     """
 
     def __init__(self, groups: Mapping[str, Group] | None = None) -> None:
         self._groups: dict[str, Group] = {}
         self._having: dict[Hashable, dict[str, None]] = {}
-        """Mark → jobs."""
+        """Index key -> jobs."""
         self._apart: dict[str, int] = {}
-        """Topology key → how many terms of groups that have to be apart from others are over it."""
+        """Topology key -> number of anti-affinity terms that use it."""
         self._guests: dict[str, dict[int, int]] = {}
-        """Workloads that the groups have not counted: job → slot → how many."""
+        """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
         self._tallies: dict[Hashable, Tally] = {}
         self._cells = 0
         self._concerns: dict[str, list[tuple[Tally, int]]] = {}
-        """Job → the tallies that its workloads count in, and how much."""
+        """Job -> (counter, weight) for each counter that its workloads count in."""
         self._asking: dict[Hashable, list[Tally]] = {}
-        """Mark → tallies in which only groups with one of some marks count; None: those in which any may."""
+        """Index key -> the counters restricted to it. Unrestricted counters are under None."""
         self._others: Others | None = None
         self.era = 0
         for job, group in (groups or {}).items():
             self.put(job, group)
 
     def put(self, job: str, group: Group) -> None:
-        """A new group, or one that is not what it was; its counts are the owner's and kept up by it."""
+        """Add or replace a job's group. The caller keeps the group's counts up to date."""
         old = self._groups.get(job)
         if old is not None and (old.namespace, old.labels, old.rules) == (group.namespace, group.labels, group.rules):
             self._groups[job] = group
@@ -187,7 +184,7 @@ class Crowd:
             self._apart[term.topology_key] = self._apart.get(term.topology_key, 0) + 1
 
     def drop(self, job: str) -> None:
-        """Forget a group of which there is nothing left."""
+        """Remove a group that has no workloads left."""
         group = self._groups.pop(job, None)
         self._concerns.pop(job, None)
         self.era += 1
@@ -201,25 +198,25 @@ class Crowd:
                 del self._apart[term.topology_key]
 
     def apart_keys(self) -> list[str]:
-        """Topology keys over which some group has to be apart from others."""
+        """Return the topology keys used by any anti-affinity term."""
         return list(self._apart)
 
     def knows(self, job: str) -> bool:
-        """Whether there is a group of this job."""
+        """Return whether the job has a group."""
         return job in self._groups
 
     def ruled(self) -> Iterable[Group]:
-        """Groups with rules of their own."""
+        """Return the groups that have pod affinity rules."""
         return (self._groups[job] for job in self._having.get(RULED, ()))
 
     def grew(self, job: str, slot: int, number: int = 1) -> None:
-        """A group has so many more workloads on a node, and has counted them itself."""
+        """Update the counters after a group's own count on a node changed by `number`."""
         if self._tallies:
             for tally, weight in self.concerns(job):
                 tally.add(slot, number * weight)
 
     def concerns(self, job: str) -> Sequence[tuple[Tally, int]]:
-        """The tallies in which a job's workloads count, and how much."""
+        """Return (counter, weight) for each counter that the job's workloads count in."""
         concerns = self._concerns.get(job)
         if concerns is None:
             if job not in self._groups:
@@ -228,13 +225,13 @@ class Crowd:
         return concerns
 
     def weight(self, tally: Tally, job: str) -> int:
-        """How much each workload of a job counts in a tally."""
+        """Return the weight of each of the job's workloads in a counter."""
         group = self._groups.get(job)
         return 0 if group is None else tally.question.weigh(group)
 
     @contextmanager
     def beside(self, others: Others | None) -> Iterator[None]:
-        """As if these workloads were there too, and no others that are assumed."""
+        """Count these assumed workloads, and no other assumed ones, inside the context."""
         before, self._others = self._others, others
         try:
             yield
@@ -242,11 +239,11 @@ class Crowd:
             self._others = before
 
     def sums(self, tally: Tally) -> Int64s:
-        """What a tally comes to, by domain; the last is always 0.  Not to be written to."""
+        """Return a counter's sums by domain. The array is read-only and its last entry is 0."""
         return tally.sums if self._others is None else self._others.beside(tally)
 
     def add(self, job: str, slot: int, number: int = 1) -> None:
-        """The same for workloads that the group does not count."""
+        """Count hypothetical workloads of a job on a node. `number` may be negative."""
         guests = self._guests.setdefault(job, {})
         guests[slot] = guests.get(slot, 0) + number
         if not guests[slot]:
@@ -257,7 +254,7 @@ class Crowd:
 
     @contextmanager
     def without(self, job: str, slot: int) -> Iterator[None]:
-        """As if one workload were not there."""
+        """Ignore one workload inside the context."""
         self.add(job, slot, -1)
         try:
             yield
@@ -265,12 +262,12 @@ class Crowd:
             self.add(job, slot)
 
     def tally(self, question: Question, place: Int64s, counted: Callable[[], Flags] | None = None) -> Tally:
-        """The workloads by domain, as the question weighs them.
+        """Return the counter for a query, computing it if necessary.
 
         Args:
-            question: what is counted.
-            place: the domain of each node, -1 for none; the same array as long as no node changes its domain.
-            counted: asked once: which nodes count.
+            query: What to count.
+            domain_of: The domain of each node, or -1. Must be the same array until a node changes its domain.
+            counted: Returns the eligible nodes. Called at most once.
         """
         found = self.known(question.name, place)
         if found is None:
@@ -280,7 +277,7 @@ class Crowd:
         return found
 
     def known(self, name: Hashable, place: Int64s) -> Tally | None:
-        """The tally of the question with this name, if it was asked and no node has changed its domain since."""
+        """Return the cached counter with this name, unless a node has changed its domain since."""
         found = self._tallies.get(name)
         return found if found is not None and found.place is place else None
 
@@ -303,12 +300,12 @@ class Crowd:
         return tally
 
     def _among(self, question: Question) -> Iterable[str]:
-        """Jobs whose workloads may count."""
+        """Return the jobs whose workloads may count."""
         marks = question.among
         return self._groups if marks is None else {job: None for mark in marks for job in self._having.get(mark, ())}
 
     def counted(self, tally: Tally) -> Iterator[tuple[str, int]]:
-        """The jobs whose workloads count in a tally, and how much each does."""
+        """Yield (job, weight) for each job that counts in a counter."""
         for job in self._among(tally.question):
             for other, weight in self.concerns(job):
                 if other is tally:
@@ -319,7 +316,7 @@ class Crowd:
         return [(tally, weight) for tally in asked.values() if (weight := tally.question.weigh(group))]
 
     def reset(self) -> None:
-        """Drop cached tallies and hypothetical workloads, which an exception may have left half updated."""
+        """Drop cached counters and hypothetical workloads, which an exception may have left half updated."""
         self._guests.clear()
         self._forget()
 
@@ -332,29 +329,29 @@ class Crowd:
 
 
 class Sieve(Struct, frozen=True):
-    """Which domains a rule lets pass."""
+    """The topology domains that a rule allows."""
 
     place: Int64s
-    """The domain of each node, -1 for none."""
+    """The domain of each node, or -1."""
     passes: Flags
-    """By domain; one more at the end for nodes that are in none."""
+    """By domain, with an extra last entry for nodes without a domain."""
     tally: Tally | None = None
-    """Of workloads of which there are too many where it does not pass; None: it is not about such."""
+    """The counter that exceeds `limit` in rejected domains. None if the rule is not an upper limit."""
     most: int = 0
-    """So much of it passes."""
+    """The highest count that passes."""
 
     def everywhere(self) -> Flags:
-        """Which nodes pass."""
+        """Return the nodes that pass."""
         flags: Flags = self.passes[self.place]
         return flags
 
     def admits(self, slot: int) -> bool:
-        """Whether one node passes."""
+        """Return whether one node passes."""
         return self.passes.item(self.place.item(slot))
 
 
 def passing(sieves: Sequence[Sieve], count: int) -> Flags:
-    """Which of `count` nodes pass all sieves."""
+    """Return the nodes that pass all filters."""
     flags = np.ones(count, dtype=bool)
     for sieve in sieves:
         flags &= sieve.everywhere()

@@ -1,8 +1,3 @@
-"""Who has the ports and GPUs of nodes that somebody asks for, and up to which priority they would have to go.
-
-Owns: on which nodes these would be free.  Must not know: amounts of anything else, or who is chosen to go.
-"""
-
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
@@ -23,13 +18,13 @@ _STAYS: Final = PRIORITY_MAX + 1
 
 
 class Holders:
-    """Those of one request's ports and GPUs.
+    """The attempts that hold the ports and GPUs that a request needs.
 
     Args:
-        state: the applied state; what is in flight is left out.
-        request: whose they would be.
-        held: attempts that disruption budgets hold in place.
-        count: of nodes.
+        state: The applied state. In-flight placements are ignored.
+        request: The allocation to place.
+        protected: Attempts that disruption budgets protect.
+        count: The number of nodes.
     """
 
     def __init__(self, state: State, request: PlacementRequest, held: Held | None, count: int) -> None:
@@ -37,7 +32,7 @@ class Holders:
         self._held = held
         self._gpus = request.gpu_thousandths
         self._highest = np.full(count, _NOBODY)
-        """By node, the highest priority of what has one of the ports."""
+        """By node, the highest priority that holds one of the ports."""
         for port in request.ports:
             holders = state.books.nodes.port_holders.get(port, {})
             slots, rows = (np.array(list(each), dtype=np.int64) for each in (holders.keys(), holders.values()))
@@ -46,7 +41,7 @@ class Holders:
             self._find_users(count)
 
     def free_without(self, level: int) -> Flags:
-        """Nodes where all that is asked for is free once what is of that priority or less is gone."""
+        """Return the nodes whose ports and GPUs suffice once all priorities up to `level` are preempted."""
         free: Flags = self._highest <= level
         if not self._gpus:
             return free
@@ -62,10 +57,10 @@ class Holders:
         row, device, thousandths = np.array(shares, dtype=np.int64).reshape(-1, 3).T
         users = np.array([attempts.node.gather(row), device, self._priorities(row), thousandths])
         self._users = users[:, attempts.ended_ms.gather(row) == 0]
-        """(node, device, priority, thousandths) of each."""
+        """Rows: node, device, priority, thousandths. One column per GPU share."""
 
     def _priorities(self, rows: Int64s) -> Int64s:
-        """Of these attempts; the lowest for those that end anyway, the highest for those that may not go."""
+        """Return the attempts' priorities. Stopping attempts get the lowest, protected ones the highest."""
         if not len(rows):
             return rows
         attempts = self._state.books.attempts

@@ -1,9 +1,6 @@
-"""The nodes as a decider sees them from one decision to the next: what the world says, and bookings on top.
+"""A planner's view of node capacity: the applied state plus assumed placements, like kube-scheduler's cache.
 
-Owns: which bookings are assumed, and the log of nodes whose room has changed.
-Must not know: requests but for what they take, or how good a node is but for what is free on it.
-
-Amounts are kept twice: as arrays, for questions about all nodes, and as plain numbers, for one node at a time.
+Amounts are stored twice: as arrays for operations on all nodes, and as Python integers for single nodes.
 """
 
 from __future__ import annotations
@@ -19,8 +16,8 @@ from msgspec import Struct
 from scheduler.engine import gpus, scores
 from scheduler.engine.assumed import Assumed
 from scheduler.engine.room import Changes, Room
-from scheduler.engine.selectors import Flags
-from scheduler.engine.world import Int64s, PlacementRequest, World
+from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.model import GpuShare
 
 _NOBODY: Final[Mapping[int, int]] = {}
@@ -35,16 +32,15 @@ class Booking(Struct, frozen=True):
 
 
 class Ledger:
-    """The room on all nodes.
+    """The free capacity of all nodes, with assumed placements subtracted.
 
     Attributes:
-        world: the nodes as they were read first; `ready` and `present` are kept up.
-        capacity, left: amounts by resource and node; what is left may be negative.
-        free, lean: what is free of each node's CPU and memory (`scores.free`); `scores.NO_FIT` and `scores.NO_LEAN`
-            where it takes no work.
-        log: nodes of which any of this has changed.
-        gains: how often some node may have got more room than it had.
-        ports: (port, slot) taken by bookings, and by how many: room may be made for one where another is in flight.
+        view: The nodes as first read. Only `ready` and `present` are kept up to date.
+        capacity, left: Total and remaining amounts by resource and node. `left` may be negative.
+        free, skew: The results of `scores.free`, or `NO_FIT` and `NO_SKEW` on unschedulable nodes.
+        log: The nodes on which any of these changed.
+        gains: Counts the changes that may have freed capacity.
+        ports: (port, slot) -> number of assumptions. A nomination and an in-flight placement may share a port.
     """
 
     def __init__(self, world: World) -> None:
@@ -58,43 +54,43 @@ class Ledger:
         self.lean = np.where(is_open, lean, np.int32(scores.NO_LEAN))
         self._left_of = [row.data for row in self.left]
         self._free_of, self._lean_of = self.free.data, self.lean.data
-        """The same arrays, for one node at a time: much faster."""
+        """Memory views of the same arrays, which are much faster for single nodes."""
         self.log = Changes()
         self.gains = 0
         self.ports: dict[tuple[int, int], int] = {}
         self._read, self._measures = (world.room.changes.end, world.room.measures) if world.room else (0, 0)
         self._present: Flags | None = None
-        """As it was said last: the same array says the same."""
+        """The last mask passed to `sync`. The same object means no change."""
         self._ended = 0
-        """Bookings that no longer hold: their ports and GPUs may be free even where no amount has changed."""
+        """Counts retired assumptions. They may free ports and GPUs even if no amount changes."""
         self._gpus = world.gpus
-        """As the world has them."""
+        """Free GPUs in the applied state."""
         self._gpus_left: Int64s | None = None
         self._gpus_shown: Int64s | None = None
-        """What was left when somebody asked last."""
+        """Free GPUs at the last call of `gpus`."""
         self._on_gpus: dict[int, Booking] = {}
-        """Bookings with GPUs, by identity, oldest first."""
+        """Assumptions with GPUs by `id`, oldest first."""
         self._sizes = [tuple(sizes) for sizes in self.capacity.T.tolist()]
         self._taken: list[list[int]] = used.T.tolist()
         self._held: dict[int, tuple[int, ...]] = {}
-        """The bookings' part of `_taken`, by node."""
+        """The assumed part of `_used`, by node."""
         self._peers: dict[str, dict[int, int]] = {}
         self._assumed = None if world.crowd is None else Assumed(world.crowd, self._peers)
 
     @property
     def heard(self) -> int:
-        """A number that changes with anything that the state says of a node's room."""
+        """A number that changes whenever the applied state changes a node's capacity or usage."""
         return self._read
 
     @property
     def changes(self) -> int:
-        """A number that changes with anything that happens to a node."""
+        """A number that changes with every change to a node, including assumptions."""
         return self._read + self.log.end + self._ended
 
     def gpus(self) -> Int64s | None:
-        """(nodes, devices): thousandths left of each GPU, bookings taken off; None where no node has any.
+        """Return the free thousandths as (nodes, devices), less assumptions. None if no node has GPUs.
 
-        Nodes on which others are left than was said before are logged.
+        Nodes whose free devices differ from the last call are added to `log`.
         """
         if self._gpus is None or self._gpus_left is not None:
             return self._gpus_left
@@ -108,12 +104,12 @@ class Ledger:
         return self._gpus_left
 
     def _take_gpus(self, left: Int64s, booking: Booking) -> None:
-        """As apply will."""
+        """Take the devices that apply will assign."""
         left[booking.slot] = gpus.left_after(left[booking.slot], booking.request.gpu_thousandths)
 
     def devices(self, slot: int, leaving: Iterable[GpuShare]) -> Int64s:
-        """What is left of each GPU of one node, bookings taken off, once these have given back what they have."""
-        assert self._gpus is not None, "asked where some node has GPUs"
+        """Return one node's free GPUs, less assumptions, after the `leaving` shares are released."""
+        assert self._gpus is not None, "only called if some node has GPUs"
         left: Int64s = self._gpus[slot].copy()
         for held in leaving:
             left[list(held.devices)] += held.thousandths
@@ -123,13 +119,13 @@ class Ledger:
         return left
 
     def follows(self, room: Room, present: Flags, free_gpus: Int64s | None, ended: Sequence[Booking] = ()) -> bool:
-        """Take in what changed of the same nodes; False when a new ledger has to be made.
+        """Catch up with the applied state. Return False if the cache must be rebuilt.
 
         Args:
-            room: what the nodes have now.
-            present: which have a live session now.
-            free_gpus: (nodes, devices): what `room` has left of each GPU.
-            ended: bookings made here that no longer hold, or that `room` has by now.
+            capacities: The current capacity and usage of the nodes.
+            present: The nodes with a live session.
+            free_gpus: Free thousandths as (nodes, devices).
+            ended: Assumptions that were applied or abandoned.
         """
         changed = room.changes.since(self._read)
         if room is not self.world.room or room.resources is not self.world.resources or changed is None:
@@ -141,7 +137,7 @@ class Ledger:
         self._ended += len(ended)
         for booking in ended:
             self._hold(booking, -1)
-        # Most changes are plans that were applied as they were assumed: then nothing is different.
+        # Most changes are plans that were applied as assumed, so the totals stay the same.
         holding, booked, was_ready = self._held, self._taken, self.world.ready
         for slot in dict.fromkeys([*changed, *[booking.slot for booking in ended]]):
             held, taken = holding.get(slot), room.taken[slot]
@@ -157,7 +153,7 @@ class Ledger:
         return True
 
     def _reckon(self, slot: int, taken: list[int], *, ready: bool) -> None:
-        """Take in that a node is not what it was."""
+        """Record a node's new usage and readiness."""
         before, had, whole = self._taken[slot], self._free_of[slot], self._sizes[slot]
         self._taken[slot] = list(taken)
         for left, size, now in zip(self._left_of, whole, taken, strict=True):
@@ -170,7 +166,7 @@ class Ledger:
         self.log.note(slot)
 
     def book(self, booking: Booking, sign: int = 1) -> None:
-        """Assume an allocation on a node; with a `sign` of -1, no longer."""
+        """Assume an allocation on a node, or forget it if `sign` is -1."""
         slot, left_of = booking.slot, self._left_of
         whole, taken = self._sizes[slot], self._taken[slot]
         for resource, amount in enumerate(booking.request.need):
@@ -185,34 +181,34 @@ class Ledger:
             self._show_gpus(self._gpus_shown, booking, sign)
 
     def _show_gpus(self, shown: Int64s, booking: Booking, sign: int) -> None:
-        """Have what a booking takes, or gives back, be no further news: its node is logged already."""
+        """Update `shown`, so that `gpus` does not log the assumption's node a second time."""
         if sign < 0:
             shown[booking.slot] = self.devices(booking.slot, ())
         elif self._gpus_left is None:
             self._take_gpus(shown, booking)
 
     def undone(self, count: int) -> None:
-        """So many bookings, made or taken back just now, are no news to whoever fits nowhere.
+        """Exclude `count` recent assumptions from `changes`, so that they do not wake unschedulable jobs.
 
-        `changes` must not count them before it is asked again: a number that goes down may come back.
+        Call this before `changes` is read again. Otherwise the number could go down and repeat a value.
         """
         self._ended -= count
 
     def has_room(self, slot: int, need: Sequence[tuple[int, int]]) -> bool:
-        """Whether (resource, amount) pairs fit on a node."""
+        """Return whether the (resource, amount) pairs fit on a node."""
         whole, taken = self._sizes[slot], self._taken[slot]
-        for resource, amount in need:  # noqa: SIM110  asked for each placement: a generator costs more than the rest
+        for resource, amount in need:  # noqa: SIM110  hot path: a generator would dominate the cost
             if whole[resource] - taken[resource] < amount:
                 return False
         return True
 
     def is_free(self, slot: int) -> bool:
-        """Whether everything that is booked on a node, here too, has room there."""
+        """Return whether all allocations on a node, including assumed ones, fit its capacity."""
         enough = all(taken <= whole for taken, whole in zip(self._taken[slot], self._sizes[slot], strict=True))
         return enough and self._has_gpus(slot)
 
     def _has_gpus(self, slot: int) -> bool:
-        """Whether those of all bookings on a node are there."""
+        """Return whether the GPUs of all assumptions on a node are free."""
         left = None
         for booking in self._on_gpus.values():
             if booking.slot == slot and self._gpus is not None:
@@ -223,12 +219,12 @@ class Ledger:
         return True
 
     def _hold(self, booking: Booking, sign: int) -> None:
-        """Count one more allocation that is assumed here, or one less."""
+        """Add an assumption to the indexes, or remove it if `sign` is -1."""
         job, slot, request = booking.job, booking.slot, booking.request
         held = self._held.get(slot)
         if held is None:
             self._held[slot] = request.need
-        elif held is request.need and sign < 0:  # as mostly: it was alone there
+        elif held is request.need and sign < 0:  # the common case: it was the only one on the node
             del self._held[slot]
         else:
             held = self._held[slot] = tuple(map(add if sign > 0 else sub, held, request.need))
@@ -263,15 +259,15 @@ class Ledger:
             self._take_gpus(self._gpus_left, booking)
 
     def peers(self, job: str) -> Mapping[int, int]:
-        """Attempts of a job that are assumed here, by node."""
+        """Return the job's assumed allocations by node."""
         return self._peers.get(job, _NOBODY)
 
     def joined(self) -> AbstractContextManager[None]:
-        """Count what is assumed among the world's workloads meanwhile; their holder must not see it after."""
+        """Return a context in which affinity and spread rules count the assumed allocations."""
         crowd = self.world.crowd
         return nullcontext() if crowd is None or self._assumed is None else crowd.beside(self._assumed)
 
 
 def _devices(free: Int64s | None) -> int:
-    """The most GPUs that a node has."""
+    """Return the largest number of GPUs on any node."""
     return 0 if free is None else free.shape[1]

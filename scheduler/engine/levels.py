@@ -1,10 +1,3 @@
-"""How much room each node would have without its less important work.
-
-Owns: booked amounts by priority and node.  Must not know: who runs there, or who asks.
-
-It says where looking closer is worth while, and decides nothing.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,22 +9,22 @@ import numpy as np
 from scheduler.engine.selectors import Int64s
 
 LEVELS_MAX: Final = 64
-"""Priorities that are told apart; work of further ones is not found, and so never has to go."""
+"""The most distinct priorities tracked. Allocations of further priorities are never found for preemption."""
 
 
 class Levels:
-    """Amounts by priority."""
+    """Allocated amounts by priority and node. Preemption uses them to shortlist nodes."""
 
     def __init__(self) -> None:
         self._booked: dict[int, Int64s] = {}
         self._cells: dict[int, list[memoryview]] = {}
-        """The same by resource, for one amount at a time: much faster than an array."""
+        """Memory views of the same arrays by resource, which are much faster for single values."""
         self._counts: dict[int, int] = {}
         self._left_out: dict[int, None] = {}
-        """Rows of attempts that are not counted."""
+        """Rows of the attempts beyond `LEVELS_MAX`."""
 
     def count_resources(self, number: int) -> None:
-        """Amounts are so long from now on; there is nothing yet of what is new."""
+        """Extend the arrays to `number` resources. New resources start at zero."""
         for priority, booked in self._booked.items():
             self._keep(priority, np.pad(booked, ((0, number - len(booked)), (0, 0))))
 
@@ -39,7 +32,7 @@ class Levels:
         self._booked[priority], self._cells[priority] = booked, [row.data for row in booked]
 
     def book(self, slot: int, priority: int, row: int, amounts: Sequence[int]) -> None:
-        """An attempt came to a node."""
+        """Count an attempt on a node."""
         cells = self._cells.get(priority)
         if cells is None or slot >= len(cells[0]):
             if cells is None and len(self._booked) >= LEVELS_MAX:
@@ -55,7 +48,7 @@ class Levels:
         self._counts[priority] += 1
 
     def free(self, slot: int, priority: int, row: int, amounts: Sequence[int]) -> None:
-        """It left."""
+        """Stop counting an attempt."""
         if row in self._left_out:
             del self._left_out[row]
             return
@@ -70,11 +63,11 @@ class Levels:
                 cells[slot] += amount
 
     def any_below(self, priority: int) -> bool:
-        """Whether anything less important runs."""
+        """Return whether any allocation has a lower priority."""
         return any(level < priority for level in self._booked)
 
     def below(self, priority: int, count: int) -> Iterator[tuple[int, Int64s]]:
-        """Priorities below the given one, lowest first, with what work up to each takes by node: to be read alone."""
+        """Yield each lower priority, ascending, with the cumulative usage by resource and node (read-only)."""
         total: Int64s | None = None
         for level in sorted(level for level in self._booked if level < priority):
             booked = self._booked[level][:, :count]

@@ -1,11 +1,11 @@
-"""Making room: the node on which the least has to stop for an allocation that fits nowhere.
+"""Choose the node and the victims for an allocation that fits only by preemption.
 
-Owns: which nodes are looked at closely, and what would have to go there.
-Must not know: what is committed about it (`scheduler.state.preempting`), or what hurts least (`engine.preemption`).
+Usage sums by priority shortlist the nodes that are closest to fitting. On those, victims are selected one by one as in
+kube-scheduler. A port counts as a resource of which each node has one. If capacity is not the obstacle, a second search
+considers workloads that block the allocation by pod anti-affinity or topology spread. Victims always come from the
+chosen node.
 
-Sums by priority say on which nodes it would help at all if less important work went; on the few that lack least the
-victims are worked out one by one.  A port is a resource there of which a node has one.  Where that helps nowhere, less
-important work may be in the way by rules between workloads; only what runs on the node itself goes for them.
+`scheduler.state.apply.preemption` checks and commits the result.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from scheduler.engine.groups import Sieve, passing
 from scheduler.engine.holders import Holders
 from scheduler.engine.preemption import Budget, Running
 from scheduler.engine.scores import LEAST
-from scheduler.engine.selectors import Flags
+from scheduler.engine.selectors import Flags, Int64s
 from scheduler.engine.table import Table
-from scheduler.engine.world import Int64s, PlacementRequest, World
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.model import GpuShare, Requirement
 
 if TYPE_CHECKING:
@@ -35,21 +35,21 @@ if TYPE_CHECKING:
     from scheduler.state.state import State
 
 LOOKED_AT: Final = 4
-"""Nodes whose victims are worked out."""
+"""The number of nodes on which victims are computed."""
 APART_LOOKED_AT: Final = 16
-"""The same where rules between workloads are in the way: nothing says beforehand who hurts least."""
+"""The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
 JOB: Final = "skerry/job"
 
 
 class Taken(Struct, frozen=True):
-    """What an attempt has of its node."""
+    """The resources that one attempt holds on its node."""
 
     amounts: Sequence[int]
     gpus: GpuShare | None
 
 
 class Company:
-    """The workloads of one node as rules between workloads see them, while some are away."""
+    """Evaluate affinity and spread on one node while some of its workloads are hypothetically removed."""
 
     def __init__(self, world: World, request: PlacementRequest, slot: int, running: Sequence[Running]) -> None:
         assert world.crowd is not None, "some job has such rules"
@@ -60,29 +60,29 @@ class Company:
         self._away: dict[str, int] = {}
 
     def leave(self, job: str, number: int = 1) -> None:
-        """So many more of a job are away."""
+        """Remove `number` workloads of a job, or restore them if it is negative."""
         self._away[job] = self._away.get(job, 0) + number
         self._crowd.add(job, self._slot, -number)
 
     def admits(self) -> bool:
-        """Whether the newcomer may be there now."""
+        """Return whether the request is now allowed on the node."""
         return filters.is_welcome(self._world, self._request, self._slot)
 
     def return_all(self) -> None:
-        """Nobody is away any more."""
+        """Restore all removed workloads."""
         for job, number in list(self._away.items()):
             self.leave(job, -number)
 
 
 class Spare:
-    """What a node has left, in plain numbers; satisfies `preemption.Spare`.
+    """The free capacity of one node while victims are removed and restored. Implements `TrialNode`.
 
     Args:
-        left, need: amounts; of a port a node has one, which is not to be shared.
-        devices: thousandths left of each GPU; None where none is asked for.
-        gpus: thousandths that are asked for.
-        taken: by attempt.
-        company: if rules between workloads matter.
+        left, need: Free and requested amounts. Each port is an amount of 1.
+        devices: Free thousandths of each GPU. None if the request needs no GPU.
+        gpus: The requested thousandths.
+        taken: The resources of each attempt.
+        constraints: Set if affinity or spread rules apply.
     """
 
     def __init__(
@@ -96,10 +96,10 @@ class Spare:
         self._gpus = gpus
         self._taken = taken
         self.count = 1
-        """How many newcomers there have to fit."""
+        """The number of allocations that must fit."""
 
     def fits(self) -> bool:
-        """See `preemption.Spare`."""
+        """Return whether `count` allocations fit now."""
         count = self.count
         for want, left in zip(self._need, self._left, strict=True):
             if want and count * want > left:
@@ -109,13 +109,13 @@ class Spare:
         return self._company is None or self._company.admits()
 
     def most(self, count: int) -> int:
-        """How many newcomers fit now, `count` at most."""
+        """Return how many allocations fit now, up to `count`."""
         most = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
         most = min(count, max(0, most))
         return most if self._devices is None else gpus.times(self._devices, self._gpus, most)
 
     def take(self, each: int) -> None:
-        """See `preemption.Spare`."""
+        """Remove a workload."""
         taken = self._taken[each]
         self._left = list(map(add, self._left, taken.amounts))
         self._give_back(taken.gpus, 1)
@@ -123,7 +123,7 @@ class Spare:
             self._company.leave(self._company.running[each].name)
 
     def put_back(self, each: int) -> None:
-        """See `preemption.Spare`."""
+        """Restore a workload."""
         taken = self._taken[each]
         self._left = list(map(sub, self._left, taken.amounts))
         self._give_back(taken.gpus, -1)
@@ -136,7 +136,7 @@ class Spare:
 
 
 class Made(Struct, frozen=True):
-    """The node to nominate, the attempts there (rows) that have to be over first, and how many will fit then."""
+    """The node to nominate, the rows of the attempts that must exit first, and how many allocations then fit."""
 
     slot: int
     rows: list[int]
@@ -153,17 +153,17 @@ def make_room(
     most: int = 1,
     within: Sequence[Sieve] = (),
 ) -> Made | None:
-    """Where least has to go for one more of a job, and for up to `most` where they hurt no more; None if nowhere.
+    """Find the least harmful preemption for one allocation of a job. Return None if there is none.
 
     Args:
-        state: the applied state.
-        table: with everything booked that is in flight or nominated.
-        job: whose allocation fits nowhere.
-        request: what it asks for.
-        going: attempts (rows) whose stop is in flight.
-        held: what disruption budgets hold in place; None when no job has one.
-        most: how many more there are to place.
-        within: what else has to let a node pass.
+        state: The applied state.
+        table: The score table, with all in-flight and nominated placements assumed.
+        job: The unschedulable job.
+        request: Its placement request.
+        stopping: Rows of the attempts whose preemption is in flight.
+        protected: Attempts that disruption budgets protect. None if no job has a budget.
+        limit: Free capacity for up to this many allocations on the node, if that violates no further budget.
+        within: Additional filters for the node.
     """
     best = None
     for up_to, slots in _worth_a_look(state, table, job.spec.priority, request, held, within):
@@ -172,7 +172,7 @@ def make_room(
         best = preemption.best([look for look in looks if look and closer.is_admitted(look)], closer.running)
         if best is not None and not best.violations:
             break
-    if best is None and table.world.crowd is not None and state.books.rules >= 7:  # below, apply refuses it
+    if best is None and table.world.crowd is not None:
         closer = _Closer(state, table, job.spec.priority, going, request)
         slots = _kept_out(state, table, job.spec.priority, request, held)
         slots = [slot for slot in slots if all(sieve.admits(slot) for sieve in within)]
@@ -189,7 +189,7 @@ def make_room(
 
 
 def lacks_room(state: State, table: Table, priority: int, request: PlacementRequest) -> bool:
-    """Whether no node that admits the request has its amounts, even without all less important work."""
+    """Return whether the request fits on no eligible node, even with all lower priorities preempted."""
     ledger, admits = table.ledger, _open(table, request)
     levels = list(state.books.nodes.levels.below(priority, len(admits)))
     freed = levels[-1][1] if levels else np.zeros(len(ledger.left), dtype=np.int64)
@@ -197,7 +197,7 @@ def lacks_room(state: State, table: Table, priority: int, request: PlacementRequ
 
 
 class _Closer:
-    """Attempts on the nodes that are looked at, one after the other."""
+    """Compute the victims on one candidate node after another."""
 
     def __init__(
         self, state: State, table: Table, priority: int, going: Collection[int], request: PlacementRequest
@@ -214,13 +214,13 @@ class _Closer:
         self._rows: list[int] = []
         self._taken: list[Taken] = []
         self._ending: dict[int, list[int]] = {}
-        """By node: attempts (rows) that end in any case."""
+        """By node, the rows of the attempts that are stopping anyway."""
         self.running: list[Running] = []
         self.count = 1
-        """For how many there would be room where was looked last."""
+        """The number of allocations that fit on the last node evaluated."""
 
     def look_at_company(self, slot: int, most: int = 1) -> preemption.Candidate | None:
-        """As `look`, and so that rules between workloads admit the newcomer, too."""
+        """Like `evaluate`, but also satisfy affinity and spread rules."""
         company = Company(self._world, self._request, slot, self.running)
         try:
             return self.look(slot, most, company)
@@ -228,7 +228,7 @@ class _Closer:
             company.return_all()
 
     def look(self, slot: int, most: int = 1, company: Company | None = None) -> preemption.Candidate | None:
-        """The fewest attempts that have to go on a node, so that as many as can be fit there, `most` at most."""
+        """Return the fewest victims on a node that let as many allocations as possible fit, up to `limit`."""
         books, attempts = self._state.books, self._state.books.attempts
         there: list[int] = []
         ending = self._ending[slot] = list[int]()
@@ -271,14 +271,14 @@ class _Closer:
         return Taken(amounts, attempts.gpus.get(row))
 
     def leaving(self, candidate: preemption.Candidate) -> list[int]:
-        """Attempts (rows) that have to be over before there is room."""
+        """Return the rows of the attempts that must exit before the allocation fits."""
         return self._ending[candidate.slot] + [self._rows[each] for each in candidate.victims]
 
     def is_admitted(self, candidate: preemption.Candidate) -> bool:
-        """Whether the newcomer may still go there without all that leave for somebody: it may have to be near them.
+        """Return whether affinity and spread still allow the node once all victims are gone.
 
-        Else it would have them stopped in vain, and again as soon as they are back.  Who waits for room itself is
-        nobody to be near yet.
+        Otherwise a job could preempt the workloads that it needs to be near, and again each time they return. Nominated
+        allocations do not satisfy affinity yet.
         """
         if not crosses(self._request.rules):
             return True
@@ -291,9 +291,9 @@ class _Closer:
             return filters.is_welcome(self._world, self._request, slot)
 
     def _free_to_go(self, there: Sequence[int], spare: Spare) -> Sequence[int]:
-        """Without those that disruption budgets hold in place: of each such job the most important that may stay.
+        """Return the candidates without those that disruption budgets protect, or none if a budget would be exceeded.
 
-        Which of them stay matters where they have parts of GPUs.  None is free to go where too many would have to.
+        Of each job, the most important attempts that can stay are protected. The choice matters with shared GPUs.
         """
         budgets, jobs = self._state.books.budgets, self._state.books.jobs
         guarded = budgets.taken_from([self._rows[each] for each in there])
@@ -321,7 +321,7 @@ class _Closer:
         return free
 
     def _budgets(self, there: Sequence[int]) -> list[Budget]:
-        """What jobs would rather not have away at a time, by how they are updated; those alone that might not do."""
+        """Return soft budgets from the jobs' `maxUnavailable`, for those jobs whose candidates could exceed it."""
         budgets, counts = list[Budget](), dict[str, int]()
         for each in there:
             name = self.running[each].name
@@ -338,18 +338,18 @@ class _Closer:
 def _worth_a_look(
     state: State, table: Table, priority: int, request: PlacementRequest, held: Held | None, within: Sequence[Sieve]
 ) -> Iterator[tuple[int, list[int]]]:
-    """Priorities up to which work would have to go, lowest first, and the nodes that then lack least."""
+    """Yield (highest priority to preempt, the nodes closest to fitting), lowest priority first."""
     ledger, kind, admits = table.ledger, table.kind(request), _open(table, request)
     if not np.count_nonzero(admits):
         return
-    # Of most resources every node has enough left, whoever goes.
+    # Most resources are plentiful on every node and need no check.
     scarce = [(resource, need) for resource, need in kind.need if ledger.left[resource].min() < need]
     holders = Holders(state, request, held, len(admits))
     for sieves in (within, *filters.between_workloads(table.world, request)):
         admits &= passing(sieves, len(admits))
     for level, freed in state.books.nodes.levels.below(priority, len(admits)):
         helps = _with_room(admits, ledger.left, freed, scarce)
-        if not np.count_nonzero(helps):  # as mostly; what else keeps nodes from helping is dearer to find out
+        if not np.count_nonzero(helps):  # the common case; the remaining checks cost more
             continue
         if held is not None:
             freed = freed.copy()
@@ -365,7 +365,7 @@ def _worth_a_look(
 
 
 def _kept_out(state: State, table: Table, priority: int, request: PlacementRequest, held: Held | None) -> list[int]:
-    """Nodes from which rules between workloads keep the request, but would not without their less important work."""
+    """Return the nodes that affinity or spread rules reject only because of lower-priority workloads on them."""
     sieves = [sieve for sieves in filters.between_workloads(table.world, request) for sieve in sieves]
     if not sieves:
         return []
@@ -386,7 +386,7 @@ def _kept_out(state: State, table: Table, priority: int, request: PlacementReque
 
 
 def passing_without(jobs: JobTable, sieve: Sieve, priority: int, held: Held | None) -> Flags:
-    """Which nodes pass, or would if what runs there itself, is less important and may go were gone."""
+    """Return the nodes that pass a filter once their own preemptible workloads are removed."""
     passes, place = sieve.everywhere(), sieve.place
     if sieve.tally is None or passes.all():
         return passes
@@ -402,7 +402,7 @@ def passing_without(jobs: JobTable, sieve: Sieve, priority: int, held: Held | No
 
 
 def _open(table: Table, request: PlacementRequest) -> Flags:
-    """Nodes that admit the request for what they are, whoever has their room."""
+    """Return the nodes that are feasible apart from their free capacity."""
     admits = (table.kind(request).worth > LEAST) & (table.ledger.free > LEAST)
     if request.ports:
         admits[[slot for port, slot in table.ledger.ports if port in request.ports]] = False
@@ -410,7 +410,7 @@ def _open(table: Table, request: PlacementRequest) -> Flags:
 
 
 def _least(lacking: Int64s) -> Int64s:
-    """Positions of the first `LOOKED_AT` that lack no more than that many do."""
+    """Return the positions of `CANDIDATE_NODES` nodes with the smallest shortfalls."""
     found = np.flatnonzero(lacking == lacking.min())
     if len(found) < LOOKED_AT:
         last = min(LOOKED_AT, len(lacking)) - 1
@@ -419,7 +419,7 @@ def _least(lacking: Int64s) -> Int64s:
 
 
 def _with_room(nodes: Flags, left: Int64s, freed: Int64s, need: Sequence[tuple[int, int]]) -> Flags:
-    """Those of `nodes` where (resource, amount) pairs fit into what is left and what would be freed."""
+    """Return those `nodes` on which the (resource, amount) pairs fit into `left` plus `freed`."""
     for resource, amount in need:
         nodes = nodes & (left[resource] + freed[resource] >= amount)
     return nodes

@@ -1,8 +1,4 @@
-"""Labels and taints: which nodes a request may go to, and which it would rather not.
-
-Owns: Kubernetes' rules of nodeSelector and of toleration, over all nodes at once.
-Must not know: where labels and taints come from.
-"""
+"""Taints and tolerations, node selectors and pools, with Kubernetes semantics, for all nodes at once."""
 
 from __future__ import annotations
 
@@ -18,14 +14,14 @@ from scheduler.model import ALL_POOLS, POOL_LABEL, Taint, TaintEffect, Toleratio
 from scheduler.units import whole_number
 
 HARD: Final = (TaintEffect.NO_SCHEDULE, TaintEffect.NO_EXECUTE)
-"""Effects that keep new work away altogether."""
+"""The effects that forbid new placements."""
 
 
 def tolerates(toleration: Toleration, taint: Taint) -> bool:
-    """Whether one toleration matches one taint.
+    """Return whether a toleration matches a taint.
 
-    An empty effect matches every effect and an empty key every key; ``Exists`` matches every
-    value, ``Equal`` the same one, ``Gt`` and ``Lt`` a whole number that is above or below.
+    An empty effect or key matches all. ``Exists`` matches any value and ``Equal`` the same value. ``Gt`` and ``Lt``
+    compare integers.
     """
     if toleration.effect and toleration.effect != taint.effect:
         return False
@@ -44,12 +40,12 @@ def _compares(toleration: Toleration, text: str) -> bool:
 
 
 def is_tolerated(tolerations: Sequence[Toleration], taint: Taint) -> bool:
-    """Whether any toleration matches the taint."""
+    """Return whether any toleration matches the taint."""
     return any(tolerates(toleration, taint) for toleration in tolerations)
 
 
 def tolerated_s(tolerations: Sequence[Toleration], taint: Taint) -> float:
-    """For how many seconds the first toleration that matches the taint lets work stay; inf: for ever, 0: none does."""
+    """Return the seconds allowed by the first matching toleration: inf if unlimited, 0 if none matches."""
     first = next((toleration for toleration in tolerations if tolerates(toleration, taint)), None)
     if first is None:
         return 0
@@ -59,15 +55,16 @@ def tolerated_s(tolerations: Sequence[Toleration], taint: Taint) -> float:
 def untolerated(
     tolerations: Sequence[Toleration], taints: Iterable[Taint], effects: Sequence[TaintEffect] = HARD
 ) -> list[Taint]:
-    """Those of `taints` with one of `effects` that no toleration matches, or one that ends.
+    """Return the taints with one of `effects` that are not tolerated indefinitely.
 
-    Unlike in Kubernetes, work does not begin where it would have to leave again: it might, over and over.
+    Unlike in Kubernetes, a time-limited toleration does not allow placement. The allocation could otherwise be placed
+    and evicted repeatedly.
     """
     return [taint for taint in taints if taint.effect in effects and tolerated_s(tolerations, taint) < inf]
 
 
 def selected(selector: Sequence[tuple[str, str]], labels: Mapping[tuple[str, str], Holders], count: int) -> Flags:
-    """Which of `count` nodes have every label of the selector."""
+    """Return the nodes that have every label of the selector."""
     chosen = np.ones(count, dtype=bool)
     for label in selector:
         chosen &= flags_of(labels.get(label, {}), count)
@@ -75,12 +72,12 @@ def selected(selector: Sequence[tuple[str, str]], labels: Mapping[tuple[str, str
 
 
 def in_pool(pool: str, labels: Mapping[tuple[str, str], Holders], count: int) -> Flags:
-    """Which of `count` nodes are in the pool."""
+    """Return the nodes in the pool."""
     return selected(() if pool == ALL_POOLS else ((POOL_LABEL, pool),), labels, count)
 
 
 def admitted(tolerations: Sequence[Toleration], taints: Mapping[Taint, Holders], count: int) -> Flags:
-    """Which of `count` nodes have no hard taint that keeps the request away."""
+    """Return the nodes without an untolerated hard taint."""
     open_ = np.ones(count, dtype=bool)
     for taint in untolerated(tolerations, taints):
         open_ &= ~flags_of(taints[taint], count)
@@ -88,7 +85,7 @@ def admitted(tolerations: Sequence[Toleration], taints: Mapping[Taint, Holders],
 
 
 def reluctance(tolerations: Sequence[Toleration], taints: Mapping[Taint, Holders], count: int) -> Int64s:
-    """How many taints each of `count` nodes has that are better avoided: PreferNoSchedule, and not tolerated."""
+    """Count each node's untolerated PreferNoSchedule taints."""
     found = np.zeros(count, dtype=np.int64)
     for taint in untolerated(tolerations, taints, (TaintEffect.PREFER_NO_SCHEDULE,)):
         found += flags_of(taints[taint], count)

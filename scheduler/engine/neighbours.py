@@ -1,8 +1,4 @@
-"""Neighbours: workloads that want to be, or not to be, in the same domain as others.
-
-Owns: Kubernetes' inter-pod affinity and anti-affinity, in both directions, over all nodes at once.
-Must not know: nodes other than by their labels, or what is done about a refusal.
-"""
+"""Kubernetes' inter-pod affinity and anti-affinity, in both directions, for all nodes at once."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from scheduler.engine.selectors import Flags, Int64s, Topology, matches
 from scheduler.model import Neighbours, NeighbourTerm
 
 Namespaces = Callable[[str], Mapping[str, str] | None]
-"""The labels of a namespace, None when there is none of that name."""
+"""Returns the labels of a namespace, or None if it does not exist."""
 
 
 class Newcomer(Struct, frozen=True, gc=False):
-    """The workload that is to be placed, as rules between workloads see it."""
+    """The workload to place, as affinity and spread rules see it."""
 
     namespace: str
     labels: Mapping[str, str]
@@ -28,7 +24,7 @@ class Newcomer(Struct, frozen=True, gc=False):
 
 
 class Neighbourhood(Struct, frozen=True):
-    """What is there: nodes by their domains, workloads, namespaces."""
+    """The topology, the existing workloads and the namespaces."""
 
     topology: Topology
     crowd: Crowd
@@ -36,7 +32,7 @@ class Neighbourhood(Struct, frozen=True):
 
 
 def means(term: NeighbourTerm, owner: str, namespace: str, labels: Mapping[str, str], known: Namespaces) -> bool:
-    """Whether a term of a workload in namespace `owner` is about one in `namespace` with `labels`."""
+    """Return whether a term declared in namespace `owner` selects a workload with this namespace and labels."""
     if term.label_selector is None or not matches(term.label_selector.requirements(), labels):
         return False
     if not term.namespaces and term.namespace_selector is None:
@@ -51,10 +47,10 @@ def means(term: NeighbourTerm, owner: str, namespace: str, labels: Mapping[str, 
 
 
 def near(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
-    """Where all workloads that the newcomer has to be near are found.
+    """Return the filters of required affinity.
 
-    It needs one workload that every term means, in its domain.  The first of its kind, which no
-    one can be near to yet, may go wherever there are domains, if it would be near itself.
+    The node's domain must contain a workload that matches all terms. If none exists anywhere and the incoming workload
+    matches its own terms, any node with a domain passes.
     """
     found = _beside_all(new, here)
     if _begins(new, here, found):
@@ -63,13 +59,13 @@ def near(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
 
 
 def gathers(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
-    """The domains of which the newcomer chooses one for all of its kind, by topology; none if it is not the first."""
+    """Return the topologies in which this first replica picks the domain for all. Empty if it is not the first."""
     found = _beside_all(new, here)
     return [place for place, _ in found] if _begins(new, here, found) else []
 
 
 def rather_gathers(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
-    """As `gathers`, where it only prefers to be near its own kind; the topology with the smallest domains first."""
+    """Like `colocation_domains`, for preferred affinity. The topology with the smallest domains comes first."""
     found = []
     for number, term in enumerate(each.pod_affinity_term for each in new.rules.rather_near):
         if means(term, new.namespace, new.namespace, new.labels, here.namespaces):
@@ -81,13 +77,13 @@ def rather_gathers(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
 
 
 def scatters(new: Newcomer, here: Neighbourhood) -> list[Int64s]:
-    """The domains of which each takes one of the newcomer's kind at most, by topology."""
+    """Return the topologies in which the workload has anti-affinity to itself."""
     own = (new.namespace, new.namespace, new.labels, here.namespaces)
     return [here.topology.domains(term.topology_key) for term in new.rules.apart if means(term, *own)]
 
 
 def _beside_all(new: Newcomer, here: Neighbourhood) -> list[tuple[Int64s, Flags]]:
-    """The domains of each topology, and in which of them somebody is whom all terms of `near` mean."""
+    """For each topology, return the nodes' domains and the domains with a workload that matches all required terms."""
     terms, known, found = new.rules.near, here.namespaces, []
     for key in dict.fromkeys(term.topology_key for term in terms):
         question = Question(
@@ -99,20 +95,20 @@ def _beside_all(new: Newcomer, here: Neighbourhood) -> list[tuple[Int64s, Flags]
 
 
 def _begins(new: Newcomer, here: Neighbourhood, found: list[tuple[Int64s, Flags]]) -> bool:
-    """Whether the newcomer is the first of those that it has to be near."""
+    """Return whether no existing workload matches the required terms, but the incoming one does."""
     if not found or any(there.any() for _, there in found):
         return False
     return means_itself(new, here.namespaces)
 
 
 def means_itself(new: Newcomer | Group, known: Namespaces) -> bool:
-    """Whether it has to be near its own kind."""
+    """Return whether the workload has required affinity and matches all its own terms."""
     terms = new.rules.near
     return bool(terms) and all(means(term, new.namespace, new.namespace, new.labels, known) for term in terms)
 
 
 def apart(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
-    """Where none of the workloads is found that the newcomer has to be apart from."""
+    """Return the filters of the incoming workload's required anti-affinity."""
     found = []
     for number, term in enumerate(new.rules.apart):
         question = Question(("apart", id(new), number), new, _meant_by(term, new, here.namespaces), _marks(term))
@@ -121,7 +117,7 @@ def apart(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
 
 
 def unopposed(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
-    """Where no workload is found that has to be apart from the newcomer."""
+    """Return the filters of existing workloads' anti-affinity to the incoming one."""
     found = []
     among = [against(None), *map(against, new.labels.items())]
     for key in here.crowd.apart_keys():
@@ -131,9 +127,9 @@ def unopposed(new: Newcomer, here: Neighbourhood) -> list[Sieve]:
 
 
 def liking(new: Newcomer, here: Neighbourhood) -> Int64s:
-    """How much newcomer and neighbours prefer each node: weights of what is liked less those of what is not.
+    """Return each node's raw score: preferred affinity weights minus anti-affinity weights, in both directions.
 
-    A neighbour's required affinity for the newcomer has weight 1.
+    An existing workload's required affinity to the incoming one has weight 1.
     """
     total = np.zeros(len(here.topology), dtype=np.int64)
     for key in dict.fromkeys(term.topology_key for _, term in _own_and_theirs(new, here.crowd)):
@@ -145,7 +141,7 @@ def liking(new: Newcomer, here: Neighbourhood) -> Int64s:
 
 
 def _own_and_theirs(new: Newcomer, crowd: Crowd) -> Iterable[tuple[int, NeighbourTerm]]:
-    """Every term that may say something of liking."""
+    """Yield every weighted term that may affect the score."""
     yield from _preferring(new.rules)
     for group in crowd.ruled():
         yield from _preferring(group.rules)
@@ -153,7 +149,7 @@ def _own_and_theirs(new: Newcomer, crowd: Crowd) -> Iterable[tuple[int, Neighbou
 
 
 def _preferring(rules: Neighbours) -> Iterable[tuple[int, NeighbourTerm]]:
-    """Preferred terms with their signed weights."""
+    """Yield the preferred terms with signed weights."""
     yield from ((each.weight, each.pod_affinity_term) for each in rules.rather_near)
     yield from ((-each.weight, each.pod_affinity_term) for each in rules.rather_apart)
 
@@ -163,7 +159,7 @@ def _meant_by(term: NeighbourTerm, new: Newcomer, known: Namespaces) -> Weigh:
 
 
 def _opposed(new: Newcomer, key: str, known: Namespaces) -> Weigh:
-    """How many terms over `key` of a group mean the newcomer."""
+    """Weigh a group by the number of its anti-affinity terms over `key` that select the incoming workload."""
     return lambda group: sum(
         term.topology_key == key and means(term, group.namespace, new.namespace, new.labels, known)
         for term in group.rules.apart
@@ -171,7 +167,7 @@ def _opposed(new: Newcomer, key: str, known: Namespaces) -> Weigh:
 
 
 def _weighed(new: Newcomer, key: str, known: Namespaces) -> Weigh:
-    """The sum of terms over `key` of the newcomer that mean a group, and of the group that mean the newcomer."""
+    """Weigh a group by the preferred terms over `key` that match in either direction."""
 
     def weigh(group: Group) -> int:
         total = 0
@@ -192,13 +188,13 @@ def _all_mean(terms: Sequence[NeighbourTerm], new: Newcomer, group: Group, known
 
 
 def _none_there(question: Question, key: str, here: Neighbourhood) -> Sieve:
-    """Domains of `key` without anything that the question means; nodes in no domain pass."""
+    """Return a filter for the domains where the query counts nothing. Nodes without a domain pass."""
     place = here.topology.domains(key)
     tally = here.crowd.tally(question, place)
     return Sieve(place, here.crowd.sums(tally) == 0, tally)
 
 
 def _marks(term: NeighbourTerm) -> list[Hashable] | None:
-    """For `Question.among`."""
+    """Return the `CountQuery.index_keys` for a term."""
     label = label_of(term.label_selector)
     return None if label is None else [label]

@@ -1,9 +1,3 @@
-"""Raw scores on one scale, so that they can be weighed against each other.
-
-Owns: the two ways to bring the scores of the candidate nodes to 0..unit.
-Must not know: what a score is about.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -13,13 +7,13 @@ import numpy as np
 from scheduler.engine.selectors import Flags, Int64s
 
 SCALE: Final = 100
-"""Kubernetes' scale; the placer uses a finer one."""
+"""Kubernetes' score scale. The planner uses the finer `UNIT`."""
 
 
 def by_range(raw: Int64s, unit: int = SCALE) -> Int64s:
-    """From 0 for the lowest to `unit` for the highest, cut off; 0 where all are alike.
+    """Scale the lowest value to 0 and the highest to `unit`, rounding down. Equal values all become 0.
 
-    The share comes first, in floats, as Kubernetes has it: 29 of 100 are 28.
+    The ratio is computed in floats first, as in Kubernetes, so 29 of 100 gives 28.
     """
     if not len(raw) or (low := int(raw.min())) == (high := int(raw.max())):
         return np.zeros(len(raw), dtype=np.int64)
@@ -28,7 +22,7 @@ def by_range(raw: Int64s, unit: int = SCALE) -> Int64s:
 
 
 def by_absence(raw: Int64s, counted: Flags, unit: int = SCALE) -> Int64s:
-    """Best where there is least: ``unit·(highest + lowest - raw)/highest`` over the nodes `counted`, 0 for others."""
+    """Score ``unit * (highest + lowest - raw) / highest`` on the `counted` nodes, and 0 elsewhere."""
     of = raw[counted]
     if not len(of):
         return np.zeros(len(raw), dtype=np.int64)

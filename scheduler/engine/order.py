@@ -1,10 +1,7 @@
-"""Whose turn it is among namespaces, and how much each may take.
+"""Order namespaces by dominant resource fairness (DRF) during a scheduling cycle, and enforce their quotas.
 
-Owns: the order by dominant shares while a draft is made, and what counts as taken meanwhile.
-Must not know: which job of a namespace is next (`scheduler.state.lines`), or nodes.
-
-Whoever has the smallest share is served next: what is idle goes to whoever wants it, what is contended is divided by
-weight.  Where one namespace alone waits, nothing of this is worked out.
+The namespace with the smallest weighted share goes next. Idle capacity goes to any namespace that wants it. Shares are
+not computed while only one namespace has pending jobs.
 """
 
 from __future__ import annotations
@@ -22,16 +19,16 @@ if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
 
 AHEAD: Final = UNIT >> 10
-"""So far a turn may take a namespace ahead of the next one: short turns cost more."""
+"""How far one turn may put a namespace ahead of the next. Shorter turns cost more."""
 
 
 class Accounts:
-    """What namespaces have: committed, in flight, and drafted by now.
+    """The usage of each namespace: committed, in flight and planned in this cycle.
 
     Args:
-        books: the state.
-        flights: what is in flight when the draft begins.
-        whole: what all nodes have together.
+        store: The state.
+        tracker: The placements in flight.
+        total: The total capacity of all nodes.
     """
 
     def __init__(self, books: Books, flights: Flights, whole: Amounts) -> None:
@@ -41,7 +38,7 @@ class Accounts:
         self._whole = whole
         self._limited = len(books.namespaces.named) > 0
         self._flying: Usage | None = None
-        """Worked out when it is first asked for."""
+        """Computed on first use."""
         self._kept = Usage()
 
     def _taken(self, namespace: str) -> Amounts:
@@ -53,18 +50,18 @@ class Accounts:
         return self._namespaces.usage.together(namespace, self._flying)
 
     def took(self, job: JobRecord, count: int) -> None:
-        """So many more of a job are drafted."""
+        """Count newly planned allocations of a job."""
         if self._flying is not None:
             self._flying.take(job.namespace, job.takes, count)
 
     def room(self, job: JobRecord) -> int | None:
-        """How many more of a job its namespace's quota allows; None when there is none for it."""
+        """Return how many more allocations of the job its quota allows, or None if no quota applies."""
         return self._namespaces.room(job.namespace, job.takes, self._taken) if self._limited else None
 
     def keep(self, job: JobRecord, count: int) -> bool:
-        """Whether the quota has room for so many for which nodes have been kept free; then they count from now on.
+        """Charge `count` nominated allocations to the quota. Return False if they do not fit.
 
-        Beside what is committed only others of its kind are looked at, since what is in flight has them all.
+        Only committed usage and earlier calls count here, because the in-flight usage already includes all nominations.
         """
         namespaces = self._namespaces
         room = namespaces.room(job.namespace, job.takes, lambda name: namespaces.usage.together(name, self._kept))
@@ -74,26 +71,26 @@ class Accounts:
         return True
 
     def share(self, namespace: str) -> int:
-        """Its dominant share by weight."""
+        """Return the namespace's weighted dominant share."""
         return share(self._taken(namespace), self._whole, self._namespaces.get(namespace).weight)
 
     def until(self, ahead: int, job: JobRecord) -> int:
-        """How many of a job may be placed until its namespace's share is above `ahead`."""
+        """Return how many allocations of the job take its namespace's share above `share_limit`."""
         most = (ahead + 1) * self._namespaces.get(job.namespace).weight
         limits = {name: (most * amount - 1) // UNIT for name, amount in self._whole.items() if amount}
         return 1 + (fitting(limits, self._taken(job.namespace), job.takes) or 0)
 
 
 def turns(jobs: Mapping[str, int], accounts: Accounts, made: Sequence[object]) -> Iterator[tuple[str, int | None]]:
-    """Namespaces as it is their turn, until none places anything more.
+    """Yield namespaces in DRF order until none can place anything more.
 
     Args:
-        jobs: how many jobs of each namespace stand in line.
-        accounts: what each has.
-        made: all placements; whoever is given here has added theirs when the next one is asked for.
+        jobs: The number of queued jobs in each namespace.
+        shares: The usage of each namespace.
+        placements: The cycle's placements. The caller appends to them between two yields.
 
     Yields:
-        (namespace, share up to which it may go on before it is another's turn); None: nobody else waits.
+        (namespace, the share at which its turn ends). The share is None if no other namespace is waiting.
     """
     waiting, count, alone = list(jobs), 0, len(jobs) == 1
     while waiting:
@@ -110,4 +107,4 @@ def turns(jobs: Mapping[str, int], accounts: Accounts, made: Sequence[object]) -
             passed[namespace] += 1
             if passed[namespace] >= jobs[namespace]:
                 done.append(heapq.heappop(line)[2])
-        waiting = done if moved else []  # what was placed since may help those that were done before
+        waiting = done if moved else []  # new placements may unblock namespaces that finished earlier

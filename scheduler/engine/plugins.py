@@ -1,13 +1,4 @@
-"""Profiles of third parties: a filter, a scorer, or both, over many nodes at once.
-
-Owns: what such code is given, and what becomes of its answers, also of wrong ones.
-Must not know: where the code comes from (`scheduler.plugins`).
-
-A plugin has one of these functions, or both, and its answer for a node follows from that node and the work alone:
-  filter(nodes, work) -> bools            which nodes may take the work, whatever is free there;
-  score(nodes, free, work) -> integers    how good each is, from 0 to 100, by what is left of each resource.
-One that fails or answers wrongly stops nothing: the filter then lets all nodes pass, and the scorer rates them alike.
-"""
+"""Adapt third-party filter and score functions to scoring profiles. See docs/plugins.md."""
 
 from __future__ import annotations
 
@@ -22,17 +13,17 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from scheduler.engine.normal import SCALE
-from scheduler.engine.profiles import SPREAD, Parts, Profile, Stock
+from scheduler.engine.profiles import SPREAD
 from scheduler.engine.scores import APART, FREE, UNIT
 from scheduler.engine.selectors import Flags, Int64s, Topology
-from scheduler.engine.world import PlacementRequest
+from scheduler.engine.world import Parts, PlacementRequest, Profile, Stock
 
 FUNCTIONS: Final = ("filter", "score")
 Tell = Callable[[str], None]
 
 
 class Nodes(Struct, frozen=True):
-    """Some nodes; every array has one entry for each, in the same order, and cannot be written to."""
+    """A batch of nodes as a plugin sees it. Every array is read-only and has one entry per node."""
 
     capacity: Mapping[str, Int64s]
     """By resource: ``cpu`` in millicores, ``memory`` and ``ephemeral-storage`` in bytes, ``pids``, named ones."""
@@ -43,31 +34,38 @@ class Nodes(Struct, frozen=True):
         return len(self.capacity["cpu"])
 
     def label(self, key: str) -> NDArray[np.str_]:
-        """The value of each node's label, "" where it has none; ``skerry/node`` is its name."""
+        """Return each node's value for a label, or "" if it has none. ``skerry/node`` is the node's name."""
         values: NDArray[np.str_] = _to_read(self.topology.values(key)[self.slots])
         return values
 
 
 class Work(Struct, frozen=True):
-    """One allocation that is to be placed."""
+    """The allocation to place, as a plugin sees it."""
 
     namespace: str
     labels: Mapping[str, str]
-    """Of its job, as the job file gives them."""
+    """The labels from the job file."""
     requests: Mapping[str, int]
-    """By resource, in the units of `Nodes.capacity`; without those that it does not need."""
+    """By resource, in the units of `Nodes.capacity`. Resources that are not requested are absent."""
 
 
 def profile(name: str, plugin: Any, tell: Tell) -> Profile:
-    """A plugin as a profile.
+    """Wrap a third-party plugin as a profile.
+
+    A plugin defines one or both of these functions. Its result for a node may depend only on that node and the work.
+
+    - ``filter(nodes, work)`` returns bools: the nodes that may take the work, regardless of free capacity.
+    - ``score(nodes, free, work)`` returns integers from 0 to 100.
+
+    If a function raises or returns an invalid result, the filter passes all nodes and the scorer rates them equally.
 
     Args:
-        name: by which it is chosen.
-        plugin: a module or an object with the functions.
-        tell: is told what is wrong with an answer, each time.
+        name: The name of the profile.
+        plugin: A module or object with the functions.
+        report_error: Called with a message for each failure.
 
     Raises:
-        ValueError: it has none of the functions.
+        ValueError: The plugin has neither function.
     """
     has = [function for function in FUNCTIONS if callable(getattr(plugin, function, None))]
     if not has:
@@ -99,7 +97,7 @@ def profile(name: str, plugin: Any, tell: Tell) -> Profile:
 
 
 def _shown(stock: Stock, request: PlacementRequest) -> tuple[Nodes, Work]:
-    assert stock.topology is not None, "plugins are shown labels"
+    assert stock.topology is not None, "plugins need the node labels"
     capacity = MappingProxyType(dict(zip(stock.resources, map(_to_read, stock.capacity), strict=True)))
     requests = {name: amount for name, amount in zip(stock.resources, request.need, strict=True) if amount}
     work = Work(request.newcomer.namespace, dict(request.rules.labels), requests)
@@ -107,24 +105,24 @@ def _shown(stock: Stock, request: PlacementRequest) -> tuple[Nodes, Work]:
 
 
 def _to_read(values: Any) -> Any:
-    """The same array, which others go on using, for somebody who must not change it."""
+    """Return a read-only view of a shared array."""
     shown = np.asarray(values).view()
     shown.flags.writeable = False
     return shown
 
 
 def _asked(question: Callable[[], Any], count: int, kinds: str, tell: Tell) -> Any:
-    """The answer, None where it is none: an array of `count` entries of one of these NumPy kinds."""
+    """Return the result of `call` if it is an array of `count` entries of one of these NumPy kinds, else None."""
     try:
         answer = question()
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # a CancelledError of its own would end the placing for good
-        tell("".join(format_exception_only(error)).strip())  # also of one that cannot be turned into text
+    except BaseException as error:  # a plugin's own CancelledError would otherwise end the worker
+        tell("".join(format_exception_only(error)).strip())  # works even if the exception's __str__ fails
         return None
     if isinstance(answer, np.ndarray) and answer.shape == (count,) and answer.dtype.kind in kinds:
         return answer
     wanted = "bools" if kinds == "b" else "integers"
     given = f"{answer.dtype} of shape {answer.shape}" if isinstance(answer, np.ndarray) else type(answer).__name__
-    tell(f"the answer for {count} nodes is no array of so many {wanted}, but {given}")
+    tell(f"expected an array of {count} {wanted}, one per node, but got {given}")
     return None

@@ -1,9 +1,3 @@
-"""Preemption: which workloads would have to go to make room for one that is more important.
-
-Owns: the fewest victims on a node, what a disruption budget says of them, and the choice between nodes.
-Must not know: which filters decide whether the newcomer fits; that is asked.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -18,18 +12,18 @@ PRIORITY_LOWEST: Final = -(1 << 31)
 
 
 class Running(Struct, frozen=True):
-    """A workload on a node, as one that may have to go."""
+    """A running workload that may become a victim."""
 
     name: str
     namespace: str
     labels: Mapping[str, str]
     priority: int
     started: int = 0
-    """When; later ones are the less important among equals."""
+    """The start time. Among equal priorities, later ones are preempted first."""
 
 
 class Budget(Struct, frozen=True):
-    """How many more of the workloads that `selector` means may be disrupted."""
+    """How many more of the workloads that match `selector` may be disrupted."""
 
     namespace: str
     selector: tuple[Requirement, ...]
@@ -37,37 +31,37 @@ class Budget(Struct, frozen=True):
 
 
 class Spare(Protocol):
-    """What one node has left for the newcomer, while its workloads are taken away and put back."""
+    """A node on which workloads can be hypothetically removed and restored."""
 
     def fits(self) -> bool:
-        """Whether the newcomer does now."""
+        """Return whether the incoming allocation fits now."""
         ...
 
     def take(self, each: int) -> None:
-        """Without this workload."""
+        """Remove a workload."""
         ...
 
     def put_back(self, each: int) -> None:
-        """With it after all."""
+        """Restore a workload."""
         ...
 
 
 class Candidate(Struct, frozen=True):
-    """A node on which the newcomer would fit without these victims, the most important first among their kind."""
+    """A node and the victims whose removal lets the incoming allocation fit."""
 
     slot: int
     victims: tuple[int, ...]
     violations: int
-    """Victims that their budget would not allow."""
+    """The number of victims that exceed a budget."""
 
 
 def importance(workload: Running) -> tuple[int, int]:
-    """Sorts the most important first: by priority, then by how long it runs."""
+    """Return a sort key that puts the highest priority first, and then the longest running."""
     return -workload.priority, workload.started
 
 
 def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Sequence[Budget]) -> list[int]:
-    """Those of `order`, disrupted one after the other, that some budget would not allow."""
+    """Return the workloads that exceed a budget when disrupted in this order."""
     left = [budget.allowed for budget in budgets]
     violating = []
     for each in order:
@@ -89,18 +83,18 @@ def victims_on(
     budgets: Sequence[Budget],
     spare: Spare,
 ) -> Candidate | None:
-    """The fewest workloads of one node that have to go, or None when that would not help.
+    """Return a minimal set of victims on one node, or None if preemption does not help there.
 
-    All that are less important are taken away, then as many as possible are spared: first
-    those whose budget is used up, then the others, the more important ones first.
+    All lower-priority workloads are removed, and then as many as possible are reprieved: first those that would exceed
+    a budget, then the others, each in order of importance.
 
     Args:
-        slot: the node.
-        there: its workloads, as positions in `running`.
-        running: all workloads.
-        priority: of the newcomer.
-        budgets: disruption budgets.
-        spare: whether the newcomer fits there; afterwards it is as without the victims.
+        slot: The node.
+        on_node: Its workloads, as positions in `running`.
+        running: All workloads.
+        priority: The priority of the incoming allocation.
+        budgets: Disruption budgets.
+        trial: The node's capacity. The victims stay removed from it.
     """
     lower = sorted((each for each in there if running[each].priority < priority), key=lambda i: importance(running[i]))
     for each in lower:
@@ -120,10 +114,10 @@ def victims_on(
 
 
 def best(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candidate | None:
-    """The candidate that hurts least; the first among equals.
+    """Return the least harmful candidate, the first among equals.
 
-    In this order: fewest budgets broken; the lowest of the most important victims; the least
-    importance in sum; fewest victims; the most important ones started latest.
+    The criteria, in order: fewest budget violations, lowest top victim priority, lowest sum of priorities, fewest
+    victims, latest start of the top-priority victims.
     """
     return min(candidates, key=lambda candidate: _harm(candidate, running), default=None)
 
@@ -139,7 +133,7 @@ def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, i
 
 
 def _counts(budget: Budget, workload: Running) -> bool:
-    """Whether disrupting the workload uses up some of the budget."""
+    """Return whether disrupting the workload counts against the budget."""
     return (
         budget.namespace == workload.namespace
         and bool(workload.labels)

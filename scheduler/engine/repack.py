@@ -1,12 +1,3 @@
-"""Arranging a few allocations on a few nodes so that as many as possible fit.
-
-Owns: the search, and its limits.  Must not know: the state, or why these allocations wait.
-
-One allocation after the other is taken in if all taken in so far can be arranged with it: the fullest node that has
-room, and where none has, a depth-first search over all of them, largest first.  Taking small ones first is what
-brings the count near the optimum; the search is for what a bad arrangement would keep out.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -19,26 +10,29 @@ from scheduler.engine.scores import UNIT
 ITEMS_MAX: Final = 16
 NODES_MAX: Final = 32
 STEPS_MAX: Final = 100
-"""Of one search, some 3 µs each; nearly all end within a third of it."""
+"""Search steps per item, about 3 µs each. Nearly all searches need less than a third of them."""
 
 
 class Item(Struct, frozen=True):
-    """One allocation."""
+    """One allocation to pack."""
 
     rank: tuple[int, int]
-    """A higher one goes first, whatever it keeps out."""
+    """Higher ranks are packed first, even if that keeps out several lower ones."""
     need: Sequence[int]
     """By resource."""
     nodes: Mapping[int, None]
-    """Where it may go if there is room."""
+    """The nodes that are feasible apart from capacity."""
 
 
 def repack(items: Sequence[Item], room: Mapping[int, Sequence[int]]) -> dict[int, int]:
-    """Places for as many items of each rank as can be found: number of the item → node.
+    """Place as many items of each rank as possible. Return item index -> node.
+
+    Items are added smallest first, each on the fullest node that fits. If none fits, a depth-first search rearranges
+    all accepted items, largest first.
 
     Args:
-        items: of one rank in the order in which they go when they are of the same size.
-        room: node → what is free there, by resource.
+        items: Items of equal rank and size are packed in this order.
+        capacity: Node -> free amounts by resource.
     """
     packing = _Packing(items, room)
     smallest_first = sorted(range(len(items)), key=packing.size)
@@ -55,18 +49,18 @@ class _Packing:
         self._left = {node: list(free) for node, free in room.items()}
         self._whole = [max(1, *amounts) for amounts in zip(*room.values(), strict=True)]
         self._kinds = {node: tuple(node in item.nodes for item in items) for node in room}
-        """Nodes that the same items may use are alike when they have the same room."""
+        """Nodes with the same feasible items and the same free capacity are interchangeable."""
         self._steps = 0
 
     def size(self, number: int) -> int:
-        """Of an item, as a share of the largest node."""
+        """Return an item's size relative to the largest node."""
         return self._weigh(self._items[number].need)
 
     def _weigh(self, amounts: Sequence[int]) -> int:
         return sum(amount * UNIT // whole for amount, whole in zip(amounts, self._whole, strict=True))
 
     def take(self, number: int) -> None:
-        """Take an item in if there is a way."""
+        """Add an item if any arrangement is found that includes it."""
         for node in self._fitting(number, self._left):
             self._put(self._left, number, node, 1)
             self.places[number] = node
@@ -81,7 +75,7 @@ class _Packing:
             self.places, self._left = found, left
 
     def _suffices(self, wanted: Sequence[int]) -> bool:
-        """Whether the room of all nodes together would do."""
+        """Return whether the total free capacity covers the items."""
         return all(
             sum(free[resource] for free in self._room.values())
             >= sum(self._items[each].need[resource] for each in wanted)
@@ -89,7 +83,7 @@ class _Packing:
         )
 
     def _arrange(self, wanted: Sequence[int], left: dict[int, list[int]], found: dict[int, int]) -> bool:
-        """Find a place for every item of `wanted` from the one behind those in `found` on."""
+        """Place the items of `wanted` that are not in `found` yet, with backtracking."""
         if len(found) == len(wanted):
             return True
         self._steps -= 1
@@ -108,7 +102,7 @@ class _Packing:
         return False
 
     def _fitting(self, number: int, left: Mapping[int, Sequence[int]]) -> list[int]:
-        """Nodes with room for an item, the fullest first."""
+        """Return the nodes on which an item fits, fullest first."""
         item = self._items[number]
         nodes = [
             node

@@ -1,4 +1,4 @@
-"""Resource arithmetic: whether a request fits, and the free and used shares of each node."""
+"""Resource and host port fit, and the free and used shares of each node."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from scheduler.engine.selectors import Flags, Int64s
 Amounts = Mapping[str, int]
 
 PRODUCT_MAX: Final = 1 << 62
-"""Of an amount and the unit of its score, so that int64 holds it; larger amounts are scored as the largest."""
+"""The limit for an amount times a score unit, so that it fits in int64. Larger amounts are clamped."""
 
 
 def room(left: Int64s, need: int) -> Flags:
-    """Where `need` fits into what is left.  Needing nothing always fits, also on a node that is over."""
+    """Return the nodes on which `need` fits. A need of 0 fits even on an overallocated node."""
     return np.ones(len(left), dtype=bool) if need <= 0 else left >= need
 
 
 def free_share(capacity: Int64s, used: Int64s, need: int, unit: int) -> Int64s:
-    """Share of each node's capacity that stays free, 0..unit; 0 where there is no capacity."""
+    """Return the share of each node that stays free, from 0 to `unit`. It is 0 without capacity."""
     whole = np.minimum(capacity, PRODUCT_MAX // unit)
     return np.maximum(whole - used - need, 0) * unit // np.maximum(whole, 1)
 
 
 def used_share(capacity: Int64s, used: Int64s | int, need: int, unit: int) -> Int64s:
-    """Share of each node's capacity that is taken, 0..unit; 0 where there is no capacity."""
+    """Return the share of each node that is used, from 0 to `unit`. It is 0 without capacity."""
     whole = np.minimum(capacity, PRODUCT_MAX // unit)
     taken = np.minimum(np.maximum(used + need, 0), whole)
     return (taken * unit) // np.maximum(whole, 1)

@@ -1,8 +1,4 @@
-"""The room on all nodes: what they offer and what is booked.
-
-Owns: the amounts, and the log of changed nodes that lets a reader take in only what is new.
-Must not know: what is replicated, or who reads.
-"""
+"""Node capacity and usage, in total and by priority, with a change log for incremental readers."""
 
 from __future__ import annotations
 
@@ -14,33 +10,33 @@ from scheduler.dimensions import EXTENDED_FROM, RESOURCES
 
 CHANGES_KEPT: Final = 65_536
 NAMES_MAX: Final = 64
-"""Named resources of all nodes together: each costs every node a number."""
+"""The most named resources in a cluster. Each one adds a number to every node."""
 
 
 class Changes:
-    """Numbers of what changed, in order; the oldest are forgotten."""
+    """A bounded log of the slots of changed nodes."""
 
     def __init__(self) -> None:
         self._noted: list[int] = []
         self.end = 0
-        """How many were ever noted: the position behind the last."""
+        """The number of entries ever appended."""
 
     def note(self, slot: int) -> None:
-        """One more change."""
+        """Append a slot."""
         self._noted.append(slot)
         self.end += 1
         if len(self._noted) > CHANGES_KEPT:
             del self._noted[: CHANGES_KEPT // 2]
 
     def note_all(self, slots: Sequence[int]) -> None:
-        """Several changes."""
+        """Append several slots."""
         self._noted += slots
         self.end += len(slots)
         if len(self._noted) > CHANGES_KEPT:
             del self._noted[: -CHANGES_KEPT // 2]
 
     def since(self, position: int) -> list[int] | None:
-        """What was noted from `position` on; None when some of it is forgotten."""
+        """Return the entries from `position` on, or None if some were already dropped."""
         count = self.end - position
         if count > len(self._noted):
             return None
@@ -48,33 +44,33 @@ class Changes:
 
 
 class Room:
-    """Amounts by node slot, in the order of `resources`.  Readers must not write, and look again after each change."""
+    """Amounts by node slot, in the order of `resources`. Readers must not modify them or keep them across changes."""
 
     def __init__(self) -> None:
         self.resources: tuple[str, ...] = RESOURCES
-        """What is counted; another tuple whenever a name joins."""
+        """The resource names. Replaced by a new tuple whenever a name is added."""
         self.sizes: list[tuple[int, ...]] = []
-        """What each node offers."""
+        """The allocatable amounts of each node."""
         self.largest: list[tuple[int, ...]] = []
-        """What one request may have of a node at most, of `RESOURCES`: what the node has itself."""
+        """The physical capacity for `RESOURCES`, which limits a single request."""
         self.measures = 0
-        """How often any of these was another one."""
+        """Counts changes of `allocatable` and `largest`."""
         self.taken: list[list[int]] = []
-        """What is booked on each node."""
+        """The allocated amounts of each node."""
         self.generations: list[int] = []
-        """Of the nodes' registrations."""
+        """The generation of each node's registration."""
         self.ready: list[bool] = []
-        """Which nodes take work."""
+        """Whether each node is schedulable."""
         self.changes = Changes()
 
     def admits(self, slot: int | None, names: Iterable[str]) -> bool:
-        """Whether a node may have these: how many there are does not depend on what was counted here before."""
+        """Return whether a node with these named resources stays within `NAMES_MAX`. Unused names do not count."""
         if len(dict.fromkeys((*self.resources[EXTENDED_FROM:], *names))) <= NAMES_MAX:
             return True
         return len(dict.fromkeys((*names, *(self.resources[position] for position in self._in_use(slot))))) <= NAMES_MAX
 
     def learn(self, names: Collection[str]) -> None:
-        """Count these too.  One takes the position of another name that is no longer in use, if there is one."""
+        """Start tracking these named resources, reusing the positions of unused names."""
         new = sorted(name for name in names if name not in self.resources)
         if not new:
             return
@@ -95,7 +91,9 @@ class Room:
         self.resources = tuple(known)
 
     def _in_use(self, but: int | None = None) -> list[int]:
-        """Positions of named resources that some node has, another one than `but`, or has booked."""
+        """Return the positions of the named resources that are allocated anywhere or offered by a node other than
+        `excluded`.
+        """
         offered = [sizes for slot, sizes in enumerate(self.sizes) if slot != but]
         return [
             position
@@ -104,7 +102,7 @@ class Room:
         ]
 
     def put(self, slot: int, sizes: tuple[int, ...], largest: tuple[int, ...], generation: int, *, ready: bool) -> None:
-        """What a node offers; the slot behind the last is a new node."""
+        """Set a node's capacity. The slot after the last one adds a node."""
         if slot == len(self.sizes):
             self.sizes.append(sizes)
             self.largest.append(largest)
@@ -117,12 +115,12 @@ class Room:
         self.changes.note(slot)
 
     def offer(self, slot: int, first: tuple[int, ...]) -> None:
-        """A node offers so much of the first resources now, and of the others what it did."""
+        """Replace a node's allocatable amounts for the first resources only."""
         self.sizes[slot] = (*first, *self.sizes[slot][len(first) :])
         self.measures += 1
 
     def fits(self, slot: int, need: Sequence[int], taken: Sequence[int]) -> bool:
-        """Whether a node has room for so much more where so much is taken."""
+        """Return whether `need` fits on a node on top of `in_use`."""
         for want, whole, used in zip(need, self.sizes[slot], taken, strict=True):
             if want > whole - used:
                 return False

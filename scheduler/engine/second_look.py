@@ -1,11 +1,8 @@
-"""A second look at a draft: would more of it fit in another arrangement?
+"""Rearrange the placements of a small scheduling cycle so that more allocations fit.
 
-Owns: what may be moved about, and what goes first.
-Must not know: how an arrangement is searched (`engine.repack`), or how the draft was made.
-
-One after the other gets the best node, so a few small ones, well spread, can keep a large one out.  Where little
-waits on few nodes, all of it is arranged anew, the fullest nodes first.  What has waited for `WAITED_MS` goes in the
-order in which it was submitted, so that small work that keeps coming does not pass large work for ever.
+Greedy placement can spread a few small allocations so that a large one fits nowhere. With few nodes and few pending
+allocations, a bounded search packs them again. Running allocations never move. Jobs that have waited for `WAITED_MS` go
+in submission order, so that a stream of small jobs cannot starve a large one.
 """
 
 from __future__ import annotations
@@ -17,11 +14,12 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from scheduler.engine.flights import Flight, Key, request_for
+from scheduler.engine.flights import Flight, Key
 from scheduler.engine.repack import ITEMS_MAX, NODES_MAX, Item, repack
 from scheduler.engine.scores import LEAST
 from scheduler.engine.table import Table
 from scheduler.engine.world import PlacementRequest
+from scheduler.state.views import request_for
 
 if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
@@ -31,11 +29,11 @@ _JUST_NOW: Final = -(1 << 62)
 
 
 class SecondLook:
-    """One draft's.
+    """Collects the candidates for repacking during one cycle.
 
     Attributes:
-        placed: what was placed, and may as well go elsewhere or wait; it is booked in `table`.
-        hopeless: jobs of which something found no room.
+        placed: Placements that may be moved or dropped. They are assumed in the score table.
+        unschedulable: Jobs with an allocation that did not fit.
     """
 
     def __init__(self, table: Table) -> None:
@@ -44,16 +42,16 @@ class SecondLook:
         self._table = table
 
     def is_for(self, request: PlacementRequest) -> bool:
-        """Whether such a request can be moved about."""
+        """Return whether the request can be repacked."""
         return self._table.world.node_count <= NODES_MAX and self._table.is_plain(request)
 
     def more_fitting(
         self, left_out: Callable[[JobRecord], Iterator[tuple[Key, int]]], now_ms: int
     ) -> dict[Key, Flight] | None:
-        """Another arrangement in which more fits, or what goes first; None where there is none.
+        """Return an arrangement that places more allocations of the highest ranks, or None.
 
         Args:
-            left_out: the allocations of a job that are not placed, by key and ordinal.
+            unplaced: Yields (key, ordinal) for a job's allocations that are not placed.
             now_ms: Unix milliseconds.
         """
         if not self.placed or not self.hopeless:
@@ -76,7 +74,7 @@ class SecondLook:
         return {keys[number]: replace(flights[keys[number]], slot=slot) for number, slot in sorted(places.items())}
 
     def _room(self) -> dict[int, list[int]]:
-        """What is free on each node that takes work, without what is `placed`."""
+        """Return the free capacity of each schedulable node, as if `placed` were not assumed."""
         ledger = self._table.ledger
         room = {slot: ledger.left[:, slot].tolist() for slot in range(len(ledger.free)) if ledger.free[slot] > LEAST}
         for flight in self.placed.values():
@@ -85,7 +83,7 @@ class SecondLook:
         return room
 
     def _item(self, flight: Flight, now_ms: int) -> Item:
-        """Priority goes first, then what has waited."""
+        """Build an item, ranked by priority and then by waiting time."""
         job, worth = flight.record, self._table.kind(flight.request).worth
         waited = now_ms - job.standing.time_ms >= WAITED_MS
         rank = job.spec.priority, -job.submitted_index if waited else _JUST_NOW

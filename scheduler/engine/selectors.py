@@ -1,7 +1,6 @@
-"""Selectors: which labels a requirement wants, for one set of labels and for all nodes at once.
+"""Label selectors, node affinity and topology domains.
 
-Owns: the six operators and what makes a requirement meaningless.
-Must not know: who selects whom, or why.
+Requirements use Kubernetes' six operators and can be matched against one set of labels or all nodes at once.
 """
 
 from __future__ import annotations
@@ -20,11 +19,11 @@ Flags = NDArray[np.bool_]
 Int64s = NDArray[np.int64]
 Int32s = NDArray[np.int32]
 ByResource = Sequence[Int64s] | Int64s
-"""An array over the nodes for each resource."""
+"""One array over the nodes for each resource."""
 Holders = Mapping[int, object]
-"""Node slots that have a mark."""
+"""The slots of the nodes that have a label or taint."""
 LabelIndex = Mapping[tuple[str, str], Holders]
-"""(key, value) → nodes with that label."""
+"""(key, value) -> the nodes with that label."""
 
 NODE_NAME: Final = "metadata.name"
 _KEY: Final = re.compile(LABEL_KEY_PATTERN)
@@ -32,7 +31,7 @@ _VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
 
 
 def fault(requirement: Requirement) -> str:
-    """Why a requirement means nothing, "" when it does mean something."""
+    """Return why a requirement is invalid, or "" if it is valid."""
     key, operator, values = requirement.key, requirement.operator, requirement.values
     if not _KEY.fullmatch(key):
         return f'Invalid value: "{key}"'
@@ -49,12 +48,12 @@ def fault(requirement: Requirement) -> str:
 
 
 def first_fault(requirements: Sequence[Requirement]) -> str:
-    """The fault of the first requirement that has one."""
+    """Return the error of the first invalid requirement, or ""."""
     return next((why for requirement in requirements if (why := fault(requirement))), "")
 
 
 def accepts(requirement: Requirement, value: str | None) -> bool:
-    """Whether a label's value, None where it is missing, is what the requirement wants."""
+    """Return whether a label value satisfies the requirement. None stands for a missing label."""
     operator, values = requirement.operator, requirement.values
     if operator == "In":
         return value is not None and value in values
@@ -72,14 +71,14 @@ def accepts(requirement: Requirement, value: str | None) -> bool:
 
 
 def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str]) -> bool:
-    """Whether one set of labels meets all requirements; no selector (None) selects nothing, an empty one everything."""
+    """Return whether the labels meet all requirements. `None` matches nothing, an empty selector everything."""
     if requirements is None:
         return False
     return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
 
 
 def flags_of(holders: Holders, count: int) -> Flags:
-    """Slots as flags over `count` nodes."""
+    """Convert slots to a mask over `count` nodes."""
     flags = np.zeros(count, dtype=bool)
     if holders:
         flags[np.fromiter(holders, dtype=np.int64, count=len(holders))] = True
@@ -87,7 +86,7 @@ def flags_of(holders: Holders, count: int) -> Flags:
 
 
 def nodes_accepted(requirement: Requirement, labels: LabelIndex, count: int) -> Flags:
-    """Which of `count` nodes have a label that the requirement wants."""
+    """Return the nodes that satisfy the requirement."""
     chosen = np.full(count, accepts(requirement, None))
     for value, holders in _values(requirement, labels):
         chosen[np.fromiter(holders, dtype=np.int64, count=len(holders))] = accepts(requirement, value)
@@ -95,7 +94,7 @@ def nodes_accepted(requirement: Requirement, labels: LabelIndex, count: int) -> 
 
 
 class Topology:
-    """Which domain each node is in, by label key; worked out once a key while no label changes."""
+    """The domain of each node by label key. Results are cached, so create a new topology when a label changes."""
 
     def __init__(self, labels: LabelIndex, count: int) -> None:
         self.labels = labels
@@ -104,32 +103,32 @@ class Topology:
         self._values: dict[str, NDArray[np.str_]] = {}
         self._flags: dict[Hashable, Flags] = {}
         self._members: dict[int, tuple[Int64s, list[Int64s]]] = {}
-        """The nodes of each domain, by the `id` of what `domains` gave, which is kept with them."""
+        """`id` of a result of `domains` -> (that result, the nodes of each domain)."""
         self._each = np.arange(count, dtype=np.int64)
 
     def __len__(self) -> int:
         return self._count
 
     def each(self) -> Int64s:
-        """As `domains`, where each node is one of its own."""
+        """Like `domains`, with each node as its own domain."""
         return self._each
 
     def domains(self, key: str) -> Int64s:
-        """The domain of each node by the value of its label `key`, numbered from 0; -1 where it has none."""
+        """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
         place = self._places.get(key)
         if place is None:
             place = self._places[key] = domains(self.labels, key, self._count)
         return place
 
     def once(self, name: Hashable, make: Callable[[], Flags]) -> Flags:
-        """What `make` says of the nodes by their labels, asked once a name; not to be written to."""
+        """Return the read-only mask that `make` computes from node labels, cached under `name`."""
         flags = self._flags.get(name)
         if flags is None:
             flags = self._flags[name] = make()
         return flags
 
     def nodes_in(self, place: Int64s, chosen: Sequence[int]) -> Int64s:
-        """The nodes in these domains, ascending; `place` is an answer of `domains`."""
+        """Return the nodes in the `chosen` domains, ascending. `domain_of` is a result of `domains`."""
         kept = self._members.get(id(place))
         if kept is None:
             order = np.argsort(place, kind="stable")
@@ -140,7 +139,7 @@ class Topology:
         return np.sort(np.concatenate([kept[1][domain] for domain in chosen] or [np.zeros(0, dtype=np.int64)]))
 
     def values(self, key: str) -> NDArray[np.str_]:
-        """The value of each node's label `key`, "" where it has none."""
+        """Return each node's value for a label key, or "" if it has none."""
         found = self._values.get(key)
         if found is None:
             values = [""] * self._count
@@ -165,7 +164,7 @@ def domains(labels: LabelIndex, key: str, count: int) -> Int64s:
 
 
 def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str, Holders]]:
-    """Values of the requirement's key for which its answer may differ from that for a missing label."""
+    """Yield the values of the requirement's key that may match differently than a missing label."""
     if requirement.operator in ("In", "NotIn"):
         for value in dict.fromkeys(requirement.values):
             yield value, labels.get((requirement.key, value), {})

@@ -1,10 +1,7 @@
-"""What namespaces have, next to what they may have and to each other.
+"""Resource usage: namespace totals, quota arithmetic, dominant shares and cluster utilisation.
 
-Owns: amounts by dimension, how many more fit under limits, and dominant shares.
-Must not know: nodes one by one, jobs, or where a limit comes from.
-
-A namespace's share is that of the resource of which it has most, divided by its weight (dominant resource fairness,
-Ghodsi et al., NSDI 2011), in whole numbers: the same amounts give the same order everywhere.
+A namespace's dominant share is its largest share of any resource, divided by its weight (Ghodsi et al., "Dominant
+Resource Fairness", NSDI 2011). Shares are integers, so every replica orders namespaces the same way.
 """
 
 from __future__ import annotations
@@ -20,70 +17,70 @@ from scheduler.model import RESOURCE_PATTERN, Capacity
 
 ALLOCATIONS: Final = "allocations"
 DIMENSIONS: Final = (*RESOURCES, GPU, ALLOCATIONS)
-"""Millicores, bytes, counts, thousandths of a GPU; named resources come besides."""
+"""In millicores, bytes, counts and thousandths of a GPU. Named resources are dimensions too."""
 _NAMED: Final = re.compile(RESOURCE_PATTERN)
 UNIT: Final = 1 << 40
-"""All of a resource that the cluster has."""
+"""The share that stands for the whole cluster."""
 _ALLOCATIONS_MAX: Final = 1 << 20
-"""What counts as all allocations there can be, so that work that needs nothing counts too."""
+"""The nominal number of allocations in a cluster, so that allocations without requests have a share too."""
 _NOTHING: Final[Amounts] = {}
 
 
 def is_dimension(name: str) -> bool:
-    """Whether there may be a quota of it."""
+    """Return whether a quota can be set for this name."""
     return name in DIMENSIONS or _NAMED.fullmatch(name) is not None
 
 
 def in_order(amounts: Amounts) -> dict[str, int]:
-    """Amounts as they are listed: `DIMENSIONS` first, then named resources."""
+    """Sort amounts for display: `DIMENSIONS` first, then named resources."""
     named = sorted(name for name in amounts if name not in DIMENSIONS)
     return {name: amounts[name] for name in (*DIMENSIONS, *named) if name in amounts}
 
 
 def taken_by(need: Capacity, gpu_thousandths: int) -> Amounts:
-    """What one allocation counts for; what it does not need is left out."""
+    """Return what one allocation is charged to its namespace. Zero amounts are omitted."""
     return named(need, gpu_thousandths) | {ALLOCATIONS: 1}
 
 
 def whole(resources: Sequence[str], capacity: ByResource, gpus: Int64s | None) -> Amounts:
-    """What all nodes have together.
+    """Return the total capacity of all nodes.
 
     Args:
-        resources: their names.
-        capacity: by resource and node.
-        gpus: (nodes, devices): thousandths of each; None where no node has any.
+        resources: The resource names.
+        capacity: By resource and node.
+        gpus: Thousandths as (nodes, devices), or None if no node has GPUs.
     """
     amounts = {name: sum(column.tolist()) for name, column in zip(resources, capacity, strict=True)}
     return {**amounts, GPU: 0 if gpus is None else int(gpus.sum()), ALLOCATIONS: _ALLOCATIONS_MAX}
 
 
 def fitting(limits: Amounts, taken: Amounts, each: Amounts) -> int | None:
-    """How many more allocations fit under limits that take `each`; None when no limit concerns them."""
+    """Return how many more allocations of size `each` fit under the limits, or None if no limit applies."""
     counts = [(limits[name] - taken.get(name, 0)) // amount for name, amount in each.items() if name in limits]
     return max(0, min(counts)) if counts else None
 
 
 def share(taken: Amounts, of: Amounts, weight: int) -> int:
-    """The dominant share, in `UNIT`s, by weight."""
+    """Return the dominant share, where `UNIT` is the whole cluster, divided by `weight`."""
     return max((amount * UNIT // of[name] for name, amount in taken.items() if of.get(name)), default=0) // weight
 
 
 class Usage:
-    """What is taken, by namespace."""
+    """Used amounts by namespace."""
 
     def __init__(self) -> None:
         self._taken: dict[str, dict[str, int]] = {}
 
     def of(self, namespace: str) -> Amounts:
-        """What a namespace has; nothing is left out of it that is not 0."""
+        """Return a namespace's non-zero usage."""
         return self._taken.get(namespace, _NOTHING)
 
     def names(self) -> list[str]:
-        """Namespaces that have anything."""
+        """Return the namespaces with any usage."""
         return sorted(self._taken)
 
     def take(self, namespace: str, each: Amounts, count: int = 1) -> None:
-        """So many more allocations; with a `count` below 0, fewer."""
+        """Add `count` allocations of size `each`. A negative count removes them."""
         taken = self._taken.get(namespace)
         if taken is None:
             taken = self._taken[namespace] = {}
@@ -95,6 +92,6 @@ class Usage:
             del self._taken[namespace]
 
     def together(self, namespace: str, other: Usage) -> Amounts:
-        """What it has here and there."""
+        """Return a namespace's usage in this object plus `other`."""
         more, taken = other.of(namespace), self.of(namespace)
         return {name: taken.get(name, 0) + more.get(name, 0) for name in {**taken, **more}} if more else taken

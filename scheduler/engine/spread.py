@@ -1,9 +1,6 @@
-"""Spreading: workloads of a kind evenly over the domains of a topology.
+"""Kubernetes' topology spread constraints: hard ones filter nodes, soft ones score them.
 
-Owns: Kubernetes' topology spread constraints: hard ones as a filter, soft ones as a score.
-Must not know: which nodes other filters leave, other than by what it is given.
-
-*Skew* of a domain: the workloads it would have with the newcomer, less those of the domain that has the fewest.
+The skew of a domain is its number of matching workloads, including the incoming one, minus that of the emptiest domain.
 """
 
 from __future__ import annotations
@@ -24,12 +21,12 @@ _FIXED: Final = 1 << 32
 
 
 class Nodes:
-    """The nodes as spreading sees them; what a request says of them is asked when a count has to be made.
+    """The nodes for a spread calculation. The masks are computed only if a counter has to be built.
 
     Args:
-        topology: their domains.
-        wanted: which are in the newcomer's required node affinity.
-        tolerable: which are without hard taints that the newcomer does not tolerate.
+        topology: The nodes' domains.
+        matching: Returns the nodes that match the request's node affinity, selector and pool.
+        tolerable: Returns the nodes without an untolerated hard taint.
     """
 
     def __init__(self, topology: Topology, wanted: Callable[[], Flags], tolerable: Callable[[], Flags]) -> None:
@@ -39,12 +36,12 @@ class Nodes:
 
 
 def hard(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
-    """Those that must hold."""
+    """Return the DoNotSchedule constraints."""
     return tuple(each for each in constraints if each.when_unsatisfiable == "DoNotSchedule")
 
 
 def soft(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...]:
-    """Those that should."""
+    """Return the ScheduleAnyway constraints."""
     return tuple(each for each in constraints if each.when_unsatisfiable == "ScheduleAnyway")
 
 
@@ -55,7 +52,7 @@ def limits(
     crowd: Crowd,
     nodes: Nodes,
 ) -> list[Sieve]:
-    """Domains that would not get too many, one sieve a hard constraint; nodes in no domain do not pass."""
+    """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail."""
     constraints = hard(constraints)
     places = [nodes.topology.domains(each.topology_key) for each in constraints]
     found = []
@@ -82,16 +79,16 @@ def crowding(
     nodes: Nodes,
     candidates: Flags,
 ) -> tuple[Int64s, Flags]:
-    """How crowded each candidate is with its like, and which candidates count at all.
+    """Return each node's raw score, where lower is better, and the mask of the nodes that are scored.
 
-    Constraints over many domains weigh more: ln(domains + 2), since each domain then has fewer.
+    A constraint is weighted by ln(domains + 2), because more domains have fewer workloads each.
 
     Args:
-        constraints: the soft ones are looked at.
-        namespace: of the newcomer.
-        crowd: what is there.
-        nodes: all nodes.
-        candidates: those that passed the filters.
+        constraints: Only the soft ones are used.
+        namespace: The namespace of the incoming workload.
+        workloads: The existing workloads.
+        nodes: All nodes.
+        candidates: The feasible nodes.
     """
     constraints = soft(constraints)
     places = [nodes.topology.domains(each.topology_key) for each in constraints]
@@ -115,17 +112,17 @@ def crowding(
 
 @lru_cache(maxsize=1024)
 def _weight(size: int) -> int:
-    """ln(size + 2) in fixed point; `decimal` gives the same digits on every machine."""
+    """Return ln(size + 2) in fixed point. `decimal` gives the same digits on every machine."""
     return int(Decimal(size + 2).ln(Context(prec=30)) * _FIXED)
 
 
 def _fewest(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:
-    """The least that a domain has; 0 while there are fewer domains than there should be."""
+    """Return the smallest count of any domain, or 0 if there are fewer than `minDomains` domains."""
     return int(sums.take(present).min()) if len(present) >= (constraint.min_domains or 1) else 0
 
 
 def _everywhere(places: Sequence[Int64s], count: int) -> Flags:
-    """Nodes that are in a domain of every constraint."""
+    """Return the nodes that have a domain for every constraint."""
     inside = np.ones(count, dtype=bool)
     for place in places:
         inside &= place >= 0
@@ -133,7 +130,7 @@ def _everywhere(places: Sequence[Int64s], count: int) -> Flags:
 
 
 def _eligible(constraint: SpreadConstraint, nodes: Nodes) -> Flags:
-    """Nodes whose workloads and domains count."""
+    """Return the nodes that count under the constraint's inclusion policies."""
     counted = np.ones(len(nodes.topology), dtype=bool)
     if constraint.node_affinity_policy == "Honor":
         counted &= nodes.wanted()
@@ -152,7 +149,7 @@ def _name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hashable:
 
 
 def _alike(kind: str, constraint: SpreadConstraint, namespace: str) -> Question:
-    """The workloads that the constraint is about."""
+    """Return the query for the workloads that the constraint selects."""
     label = label_of(constraint.label_selector)
     return Question(
         _name(kind, constraint, namespace),

@@ -1,15 +1,9 @@
-"""The class table: what every node would score for each kind of request, kept from one decision to the next.
+"""Cache the total score of every node for each equivalence class of requests.
 
-Owns: one row of totals a kind.
-Must not know: whose turn it is, the queue, commands or time.
-
-Requests of one *kind* ask the same of a node by itself, whichever job they belong to.  A row holds the total of every
-node, `NO_FIT` where a filter fails.  Each change of a node is logged (`engine.ledger`), and a row takes in what was
-logged since it was last asked; so a placement costs one arg-max and one entry, and kinds that nobody asks for
-cost nothing.  What concerns one job is laid over a row by `engine.turn`.
-
-What most profiles say of a node follows from what the ledger keeps of it for all kinds; others judge the changed nodes
-anew for each kind.
+Requests are in one class if they need the same from a node, whichever job they belong to. A class has one row of
+totals, with `NO_FIT` where a filter fails. When a row is used, it is updated for the nodes that the `AssumeCache` has
+logged as changed. So a placement costs one argmax and one update, and unused classes cost nothing. `NodePicker` adds
+the adjustments that are specific to a job.
 """
 
 from __future__ import annotations
@@ -24,62 +18,61 @@ from msgspec.structs import replace
 from scheduler.engine import between, filters, gpus, profiles, scores
 from scheduler.engine.fragmentation import UsualWork
 from scheduler.engine.ledger import Ledger
-from scheduler.engine.profiles import Profile, Stock
 from scheduler.engine.room import CHANGES_KEPT
 from scheduler.engine.scores import LEAST, NO_FIT
 from scheduler.engine.selectors import Flags, Int32s, Int64s, Topology
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.world import PREFERENCE_WEIGHT, PlacementRequest, Profile, Stock, World
 
 KINDS_MAX: Final = 512
-"""Rows kept; beyond, the one asked for longest ago is dropped and would be worked out anew."""
+"""The most cached rows. The least recently used one is evicted."""
 _NEVER: Final = -CHANGES_KEPT - 1
-"""Position of a row that was never worked out: further back than any log reaches."""
+"""The log position of a row that was never computed. It is older than any log entry."""
 _FEW: Final = 16
-"""So many changed nodes are worked out one by one; for more the whole row costs less."""
+"""Up to this many changed nodes are updated one by one. Beyond that, recomputing the row is cheaper."""
 TOGETHER_MAX: Final = 64
-"""On so few nodes deciders that pack fill the same ones, wherever their arcs are."""
+"""On clusters up to this size, packing profiles ignore shards, so that all planners fill the same nodes."""
 
 
 class _Ground(Struct, frozen=True):
-    """What nodes' marks say of a request, whatever room there is."""
+    """The filter and score results that depend on labels and taints, but not on capacity."""
 
     admits: Flags
     worth: Int32s
-    """The parts of the total that no booking changes."""
+    """The part of the total that no allocation changes."""
     own: Int32s
-    """What each node was given for being on the decider's own arcs."""
+    """Each node's bonus for being in the planner's own shard."""
     preferred: int
-    """Kinds of preferences in `worth`."""
+    """The number of preference parts in `base`."""
 
 
 class _Kind(Struct):
-    """One row."""
+    """The cached row of one equivalence class."""
 
     need: tuple[tuple[int, int], ...]
-    """(resource, amount) of what is needed at all."""
+    """The non-zero (resource, amount) pairs."""
     request: PlacementRequest
-    """One of this kind."""
+    """A representative request."""
     profile: Profile
     ground: _Ground
     worth: Int32s
-    """What the total is without what is free; `NO_FIT` where the marks rule a node out."""
+    """The total without the free-capacity part. `NO_FIT` where a static filter fails."""
     lean: Int32s
-    """By how much more of its CPU than of its memory the request takes of each node."""
+    """The request's CPU share minus its memory share, by node."""
     row: Int32s
     seen: int
-    """Position in the ledger's log up to which the row is right."""
+    """The position in the cache's change log up to which the row is current."""
     sifted: bool = False
-    """Whether nodes without room are `NO_FIT` in the row; else whoever takes one has to look."""
+    """Whether nodes without enough capacity are `NO_FIT` in the row. If not, the caller must check the chosen node."""
 
 
 class Table:
-    """The nodes with bookings on top, and a row for each kind of request seen.
+    """An `AssumeCache` and one row of totals for each equivalence class.
 
     Attributes:
-        begun: how often a row was worked out from nothing.
+        rows_built: Counts the rows that were computed from scratch.
 
     Args:
-        world: the nodes; their arrays are read, never written.
+        view: The nodes. Their arrays are only read.
     """
 
     def __init__(self, world: World) -> None:
@@ -94,26 +87,26 @@ class Table:
 
     @property
     def world(self) -> World:
-        """The nodes as they were read last."""
+        """The current view of the nodes."""
         return self.ledger.world
 
     def regard(self, usual: Sequence[tuple[int, int, int]]) -> None:
-        """Something else is asked for usually (`World.usual`)."""
+        """Update the typical GPU demand, and drop the rows that depend on it."""
         if usual is not self.world.usual:
             self.ledger.world = replace(self.world, usual=usual)
             self._usual = None
             self._kinds = {name: kind for name, kind in self._kinds.items() if not kind.profile.sees_gpus}
 
     def hope(self, *, plain: bool) -> int:
-        """A mark that is another one once something has changed that may help a (plain) request that fits nowhere."""
+        """Return a stamp that changes whenever an unschedulable request may fit again."""
         return self.ledger.gains if plain else self.ledger.changes
 
     def is_plain(self, request: PlacementRequest) -> bool:
-        """Whether amounts and a node's marks alone say where the request fits."""
+        """Return whether only amounts, labels and taints decide where the request fits."""
         return not request.ports and not request.gpu_thousandths and not self.is_ruled(request)
 
     def kind(self, request: PlacementRequest) -> _Kind:
-        """The row of a request, with all changes taken in."""
+        """Return the up-to-date row for a request."""
         need, rules, profile = request.need, request.rules, profiles.profile_of(self.world, request)
         marks = (
             request.pool,
@@ -153,7 +146,7 @@ class Table:
         return ground
 
     def _repair(self, kind: _Kind) -> None:
-        """Take in what has changed since the row was last asked."""
+        """Update a row for the nodes that changed since its last use."""
         ledger, live = self.ledger, kind.profile.live
         if live is None:
             self._judge_changed(kind)
@@ -166,9 +159,9 @@ class Table:
         kind.seen = ledger.log.end
 
     def _judge_changed(self, kind: _Kind) -> None:
-        """The same for a profile that judges nodes by what is left there; the row is sifted by it."""
+        """Update a row of a profile without `dynamic_total`. This also filters by capacity."""
         if kind.profile.sees_gpus:
-            self.ledger.gpus()  # logs nodes on which other devices are taken than was assumed
+            self.ledger.gpus()  # logs the nodes on which apply assigned other devices than assumed
         changed = self.ledger.log.since(kind.seen)
         if changed is None:
             self._judge(kind, slice(None))
@@ -177,7 +170,7 @@ class Table:
             self._judge(kind, np.unique(changed))
 
     def _judge(self, kind: _Kind, slots: slice | Int64s) -> None:
-        """Work out some entries of a row."""
+        """Recompute some entries of a row."""
         ledger, request, profile = self.ledger, kind.request, kind.profile
         capacity, left = ledger.capacity[:, slots], ledger.left[:, slots]
         fits = ledger.free[slots] > LEAST
@@ -193,14 +186,14 @@ class Table:
         kind.row[slots] = np.where(fits, total, NO_FIT)
 
     def sift(self, kind: _Kind) -> None:
-        """Rule out the nodes without room, in a row that is right otherwise."""
+        """Set the nodes without enough capacity to `NO_FIT` in an up-to-date row."""
         if not kind.sifted:
             for resource, need in kind.need:
                 kind.row[self.ledger.left[resource] < need] = NO_FIT
             kind.sifted = True
 
     def _total(self, kind: _Kind, slot: int) -> int:
-        """One entry of a row."""
+        """Compute one entry of a row."""
         ledger, live = self.ledger, kind.profile.live
         if live is None:
             self._judge(kind, slice(slot, slot + 1))
@@ -210,23 +203,23 @@ class Table:
         return kind.worth.item(slot) + int(live(ledger.free.item(slot), ledger.lean.item(slot), kind.lean.item(slot)))
 
     def rebooked(self, kind: _Kind, slot: int) -> int:
-        """The entry of a row that was right until the last booking, which was on `slot`."""
+        """Update and return one entry of a row that was current before the last assumption, which was on `slot`."""
         total = kind.row[slot] = self._total(kind, slot)
         kind.seen = self.ledger.log.end
         return total
 
     def taken_ports(self, request: PlacementRequest) -> list[int]:
-        """Nodes on which a port that the request needs is taken."""
+        """Return the nodes on which one of the request's ports is in use."""
         taken = [slot for port in request.ports for slot in self.world.ports.get(port, ())]
         return taken + [slot for port, slot in self.ledger.ports if port in request.ports]
 
     def is_ruled(self, request: PlacementRequest) -> bool:
-        """Whether other workloads have a say in where the request goes."""
+        """Return whether pod affinity or spread rules may affect the request."""
         return self.world.crowd is not None or between.crosses(request.rules)
 
 
 def _sizes(capacity: Int64s) -> tuple[Int64s, Int64s]:
-    """CPU and memory of each size that nodes have, and each node's size: there are few, and divisions are dear."""
+    """Return the distinct (CPU, memory) sizes and each node's size index. This saves expensive divisions."""
     (_, cpu), (_, memory) = (np.unique(amounts, return_inverse=True) for amounts in capacity[:2])
     _, first, size_of = np.unique(cpu * len(memory) + memory, return_index=True, return_inverse=True)
     return capacity[:2, first], size_of
@@ -240,7 +233,7 @@ def _ground(world: World, request: PlacementRequest) -> _Ground:
     worth = (scores.ALONE if profile.spreads else 0) + profile.weights["untainted"] * scores.untainted(world, request)
     preferred = between.of_nodes(filters.ground(world), request, scores.UNIT)
     for values in preferred.values():
-        worth = worth + profiles.PREFERENCE_WEIGHT * values
+        worth = worth + PREFERENCE_WEIGHT * values
     everywhere = between.prefers(request.rules) or (profile.packs and world.node_count <= TOGETHER_MAX)
     own = np.zeros(len(world), dtype=np.int32)
     if world.own is not None and not everywhere:

@@ -1,11 +1,8 @@
-"""A job's turn at the class table: what concerns it alone is laid over the row of its kind.
+"""Select the best node for an allocation: filter, score and break ties.
 
-Owns: its other attempts, its ports, its GPUs and the rules between workloads, over all nodes.
-Must not know: how a row is kept up, the queue, commands or time.
-
-Most of this only takes from what a node is worth.  So when the best node of the row loses nothing by it, that node is
-the best as the job sees it too, and nothing has to be laid over the others.
-`engine.decision.place` decides exactly the same without a table (tested).
+`place` computes everything from scratch. `NodePicker` reaches the same decision from a cached `ScoreTable` row, by
+adding what is specific to one job: its other attempts, ports, GPUs, pod affinity and spread. Most of these adjustments
+only lower totals. So if the row's best node is unaffected, the other nodes need no adjustment.
 """
 
 from __future__ import annotations
@@ -24,75 +21,76 @@ from scheduler.engine.ledger import Booking
 from scheduler.engine.scores import LEAST, NO_FIT
 from scheduler.engine.selectors import Int32s, Int64s
 from scheduler.engine.table import Table
-from scheduler.engine.world import PlacementRequest
+from scheduler.engine.world import PREFERENCE_WEIGHT, PlacementRequest
 
 SPARES_MAX: Final = 2
 _BEGIN = 2
-"""To begin with a job costs as much as so many decisions."""
+"""The cost of starting on a job, in decisions."""
 _RULED, _LAID_ANEW, _NEW_KIND, _SMALL = 3, 5, 8, 1_000
-"""To ask other workloads costs as much as so many decisions, to look at all nodes anew as so many, and to meet a new
-kind of request as so many, where there are more than so few nodes."""
+"""Costs in decisions: evaluating workload rules, adjusting a whole row and building a new row. They apply only to
+clusters with more than `_SMALL` nodes.
+"""
 _TRIES: Final = 8
-"""To look at so many nodes one by one costs less than to sift all."""
+"""Checking this many nodes one by one is cheaper than filtering all."""
 _FEW: Final = 4
-"""Where less than one domain of so many passes, only their nodes are looked at."""
+"""If fewer than one in this many domains pass, only their nodes are examined."""
 _NO_LIMIT: Final = np.iinfo(np.int32).max
 _MANY: Final = 64
-"""Attempts of a job on more nodes than that are laid over a row at once."""
+"""For a job on more nodes than this, the job-spread penalty is vectorized."""
 
 
 def decide(table: Table, job: str, request: PlacementRequest) -> Decision:
-    """The best node for `request`; books nothing."""
+    """Return the best node for `request` without assuming it."""
     turn = Turn(table, job, request)
     slot = turn.best(request.allocation)
     return NOWHERE if slot is None else Decision(slot, table.world.names[slot], turn.score(slot))
 
 
 class Turn:
-    """Placing like allocations of one job, one after the other; nothing else may be booked meanwhile."""
+    """Pick nodes for the allocations of one job in sequence. Nothing else may be assumed in the meantime."""
 
     def __init__(
         self, table: Table, job: str, request: PlacementRequest, within: Sequence[Sieve] = (),
         awaited: Sequence[Booking] = (),
     ) -> None:  # fmt: skip
         self._awaited = awaited
-        """Bookings of room that is only kept: nobody is there yet."""
+        """Assumptions for capacity that is only nominated or reserved."""
         self._table = table
         self._within = within
-        """What else has to let a node pass; only for a request with rules between workloads."""
+        """Additional filters. They apply only to requests with workload rules."""
         self._job = job
         self._request = request
         kinds = table.begun
         self._kind = table.kind(request)
         self._spreads = self._kind.profile.spreads
         self._on_devices = request.gpu_thousandths > 0 and not self._kind.profile.sees_gpus
-        """Which GPUs are left is laid over the row."""
+        """Whether the row must be adjusted for free GPUs."""
         self._preferred = self._kind.ground.preferred
         self._ruled = table.is_ruled(request)
         self._count = len(table.world)
         self.start = _BEGIN + (_NEW_KIND * (table.begun - kinds) if self._count > _SMALL else 0)
-        """What this cost, in decisions."""
+        """The cost of this setup, in decisions."""
         self._anew = self._ruled or self._on_devices
-        """Each booking changes what is laid over the row in more than one place."""
+        """Whether an assumption changes the adjustments on more than one node."""
         self._sieves: Sequence[Sieve] = ()
-        """What rules between workloads let pass, as it was asked last."""
+        """The most recent filters from pod affinity and spread."""
         leans = between.leans(request.rules)
         self._taking = not request.ports and not self._on_devices and not leans
-        """What is laid over the row makes no node better: one that it takes nothing from is still the best."""
+        """Whether adjustments can only lower totals, so that an unaffected best node stays the best."""
         self._row: Int32s | None = None
-        """As this job sees it; None when it has to be worked out."""
-        if leans:  # preferences are scaled by who fits
+        """The row with this job's adjustments. None if it must be computed."""
+        if leans:  # preferences are normalized over the feasible nodes
             table.sift(self._kind)
 
     @property
     def cost(self) -> int:
-        """Of the last decision, in those that the class table alone answers."""
+        """The cost of the last decision. A plain table lookup costs 1."""
         if not self._anew or self._count <= _SMALL:
             return 1
         return _RULED if self._row is None else _LAID_ANEW
 
     def best(self, allocation: str) -> int | None:
-        """The slot of the best node for the next allocation, None when none fits; books nothing."""
+        """Return the slot of the best node for the next allocation, or None. Nothing is assumed."""
         if not self._count:
             return None
         slot = self._best(allocation)
@@ -121,7 +119,7 @@ class Turn:
         return ties.first_best(row, ties.start_of(allocation, self._count))
 
     def _best(self, allocation: str) -> int | None:
-        """The same among nodes that may have no room, if the row is not sifted."""
+        """Like `best`, but the node may lack capacity if the row is not filtered by capacity."""
         row, start = self._row, ties.start_of(allocation, self._count)
         if row is None:
             self._sieves = self._asked() if self._ruled else ()
@@ -134,14 +132,14 @@ class Turn:
         return slot if row.item(slot) > LEAST else None
 
     def _best_of_all(self, start: int) -> int | None:
-        """The best node as the rules between workloads have it, if nothing else is laid over the row."""
+        """Return the best node of the unadjusted row that passes the domain filters."""
         slot = ties.first_best(self._kind.row, start)
         if self._sieves and not _admits(self._sieves, slot):
             return self._best_let_pass(start)
         return slot if self._kind.row.item(slot) > LEAST else None
 
     def _best_let_pass(self, start: int) -> int | None:
-        """The best node of the row that the sieves let pass, where the best of all does not."""
+        """Return the best node that passes the domain filters, given that the overall best does not."""
         row, sieves = self._kind.row, self._sieves
         for sieve in sieves:
             passing = np.flatnonzero(sieve.passes)
@@ -159,7 +157,7 @@ class Turn:
         return slot if row.item(slot) > LEAST else None
 
     def _best_in(self, sieve: Sieve, domains: Sequence[int], start: int) -> int | None:
-        """The same where one sieve lets few domains pass: these."""
+        """Return the best passing node within the few `domains` that one filter allows."""
         topology = self._table.world.topology
         assert topology is not None, "the table has one"
         nodes = topology.nodes_in(sieve.place, domains)
@@ -173,9 +171,9 @@ class Turn:
         return nodes.item(best) if row.item(best) > LEAST else None
 
     def _asked(self) -> list[Sieve]:
-        """What the rules between workloads let pass now, both with and without those for whom room is kept.
+        """Return the filters of pod affinity and spread, evaluated both with and without the withheld capacity.
 
-        kube-scheduler asks twice, too: who is not there yet may keep others away, but is nobody to be near.
+        kube-scheduler also evaluates twice: a nominated allocation can repel others, but cannot satisfy their affinity.
         """
         world, rules = self._table.world, self._request.rules
         asked = filters.between_workloads(world, self._request)
@@ -187,12 +185,12 @@ class Turn:
         return [*self._within, *(sieve for rule in asked for sieve in rule)]
 
     def _is_alone(self, slot: int) -> bool:
-        """Whether the job's other attempts take nothing from what a node is worth."""
+        """Return whether the node has no job-spread penalty."""
         peers, assumed = self._request.peers, self._table.ledger.peers(self._job)
         return not self._spreads or (slot not in peers and slot not in assumed)
 
     def spares(self, slot: int) -> list[int]:
-        """The best nodes besides the one that was found, for the case that another decider takes its room."""
+        """Return the next best nodes, for apply to use if another planner fills `slot` first."""
         row = self._row
         if row is None:
             row = self._seen() if self._sieves else self._kind.row
@@ -205,7 +203,7 @@ class Turn:
         return found
 
     def score(self, slot: int) -> int:
-        """The score of a node that fits, 0..`scores.UNIT`; to be asked before it is booked."""
+        """Return a feasible node's score, from 0 to `scores.UNIT`. Call it before `assume`."""
         row = self._kind.row if self._row is None else self._row
         total = row.item(slot)
         if self._is_alone(slot):
@@ -213,7 +211,7 @@ class Turn:
         return total // self._kind.profile.divisor(self._preferred)
 
     def book(self, booking: Booking) -> None:
-        """Assume that the allocation asked for last runs where this job's `booking` says."""
+        """Assume the allocation that was just picked."""
         table, kind, row, slot = self._table, self._kind, self._row, booking.slot
         table.ledger.book(booking)
         total = table.rebooked(kind, slot)
@@ -227,7 +225,7 @@ class Turn:
         row[slot] = total
 
     def _seen(self) -> Int32s:
-        """The row as this job sees it; a copy, unless nothing is ever laid over it."""
+        """Return the row with this job's adjustments. It is a copy unless there are none."""
         row = self._crowded(self._kind.row)
         if self._request.ports:
             row = row.copy()
@@ -238,14 +236,14 @@ class Turn:
         return self._around(row) if self._ruled else row
 
     def _crowded(self, row: Int32s) -> Int32s:
-        """A row less what other attempts of the job on a node take from it; the row itself where there are none."""
+        """Return the row less the job-spread penalties, or the row itself if there are none."""
         peers, assumed = self._request.peers, self._table.ledger.peers(self._job)
         if not self._spreads or (not peers and not assumed):
             return row
         if isinstance(peers, Counts) and len(peers) > _MANY:
             crowded = peers.dense(len(row), scores.crowded_of)
             row = row - crowded
-            row -= np.minimum(crowded, self._kind.ground.own)  # one attempt takes more than own arcs give
+            row -= np.minimum(crowded, self._kind.ground.own)  # a node with an attempt loses the local shard bonus
         else:
             row = row.copy()
             for slot, count in peers.items():
@@ -256,20 +254,21 @@ class Turn:
         return row
 
     def _taken(self, slot: int, peers: int) -> int:
-        """What so many attempts of the job take from a node: job-spread, and that it is on the decider's own arcs.
+        """Return a node's job-spread penalty, including the loss of the local shard bonus.
 
-        Each further attempt costs less than the one before, so own arcs would otherwise draw all but one a node.
+        Each further attempt costs less than the one before, so the bonus would otherwise pile attempts onto local
+        nodes.
         """
         return scores.crowded_of(peers) + self._kind.ground.own.item(slot) if peers else 0
 
     def _on_gpus(self, row: Int32s) -> Int32s:
-        """A row for what needs GPUs."""
+        """Adjust a row for a GPU request."""
         world = replace(self._table.world, gpus=self._table.ledger.gpus())
         row = np.where(filters.gpu_free(world, self._request.gpu_thousandths), row, np.int32(NO_FIT))
         return self._with(profiles.packing(world, self._request), row) if row.item(row.argmax()) > LEAST else row
 
     def _around(self, row: Int32s) -> Int32s:
-        """A row under the rules between workloads."""
+        """Adjust a row for pod affinity and spread."""
         row = _sifted(row, self._sieves)
         if not between.leans(self._request.rules):
             return row
@@ -279,10 +278,10 @@ class Turn:
         return np.where(fits, self._with(preferred, row), np.int32(NO_FIT))
 
     def _with(self, preferred: Mapping[str, Int64s], row: Int32s) -> Int32s:
-        """A row with so many more preferences in it."""
+        """Add preference parts to a row."""
         self._preferred += len(preferred)
         for values in preferred.values():
-            row = row + profiles.PREFERENCE_WEIGHT * values.astype(np.int32)
+            row = row + PREFERENCE_WEIGHT * values.astype(np.int32)
         return row
 
 
@@ -294,7 +293,7 @@ def _admits(sieves: Sequence[Sieve], slot: int) -> bool:
 
 
 def _sifted(row: Int32s, sieves: Sequence[Sieve]) -> Int32s:
-    """A row without the nodes that some sieve does not let pass; the row itself where there are no sieves."""
+    """Return the row with `NO_FIT` where a filter fails, or the row itself if there are no filters."""
     for sieve in sieves:
         row = np.minimum(row, np.where(sieve.passes, _NO_LIMIT, NO_FIT).astype(np.int32)[sieve.place])
     return row

@@ -1,8 +1,3 @@
-"""How full the nodes are that take work, and how evenly.
-
-Owns: these figures, worked out on whole columns.  Must not know: metric names, or what workloads really use.
-"""
-
 from __future__ import annotations
 
 import numpy as np
@@ -13,18 +8,18 @@ from scheduler.engine.selectors import Int64s
 
 
 class Utilisation(Struct, frozen=True):
-    """Of one resource, in its own unit."""
+    """The cluster-wide utilisation of one resource, in that resource's unit."""
 
     offered: float
     booked: float
     free_max: float
-    """The most that a single node has left."""
+    """The largest free amount on any single node."""
     imbalance: float
-    """Standard deviation of the nodes' booked shares."""
+    """The standard deviation of the nodes' allocated shares."""
 
 
 def utilisation(offered: Int64s, booked: Int64s) -> Utilisation | None:
-    """Over the nodes that offer any of a resource; None when none does."""
+    """Return the utilisation over the nodes that offer the resource, or None if none does."""
     has = offered > 0
     if not has.any():
         return None
@@ -33,5 +28,5 @@ def utilisation(offered: Int64s, booked: Int64s) -> Utilisation | None:
 
 
 def fragmented(usual: UsualWork, cpu_free: Int64s, gpus_free: Int64s) -> float:
-    """Thousandths of idle GPUs that a task drawn from the usual work could not use; 0 without such work."""
+    """Return the expected thousandths of idle GPU that a typical task cannot use. 0 if there is no GPU demand."""
     return float(usual.fragmented(cpu_free, np.maximum(gpus_free, 0)).sum()) / max(usual.tasks, 1)

@@ -1,4 +1,4 @@
-"""Replicated state of the scheduler: jobs, attempts and nodes in columns, changed by commands."""
+"""The scheduler's replicated state machine. See DESIGN.md in this directory."""
 
 from scheduler.state.nodes import Registration
 from scheduler.state.results import (

@@ -1,7 +1,7 @@
-"""The attempts: one row each, chained from newest to oldest per allocation.
+"""Allocation attempts and their recent failures.
 
-Owns: the attempts' columns and their exits.  Must not know: jobs' wishes or nodes' capacity.
-Only the newest `HISTORY_KEPT` ended attempts behind the current one are kept.
+Each attempt is one row of `AttemptTable`. The attempts of an allocation form a chain from newest to oldest, of which
+`HISTORY_KEPT` ended ones are kept.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _NOTHING: Final[dict[str, int]] = {}
 
 
 def _flags(*states: AllocationState) -> NDArray[np.bool_]:
-    """For `flags[codes]`: which codes stand for one of `states`."""
+    """Return a lookup array that says, for each state code, whether it is one of `states`."""
     flags = np.zeros(len(STATES), dtype=np.bool_)
     flags[[STATE_CODE[state] for state in states]] = True
     return flags
@@ -57,11 +57,11 @@ _PLACED: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "version", "cpu", "memory", "pids", "storage", "placed_ms", "fence",
     "priority", "sequence", "state",
 )  # fmt: skip
-"""What an attempt has from the beginning."""
+"""The columns that are set when an attempt is created."""
 
 
 class AttemptTable:
-    """All attempts that are kept.  Each column is an attribute, `previous` holds row + 1."""
+    """All retained attempts. Each column is an attribute. The `previous` column holds row + 1."""
 
     def __init__(self, table: Table | None = None) -> None:
         self.table = table or Table(_COLUMNS)
@@ -71,26 +71,29 @@ class AttemptTable:
         self.pid, self.sequence = c["pid"], c["sequence"]
         self.placed_ms, self.started_ms, self.ended_ms = c["placed_ms"], c["started_ms"], c["ended_ms"]
         self.streak, self.failures, self.stop_index = c["streak"], c["failures"], c["stop_index"]
-        """`stop_index`: index of the committed decision that stopped the attempt, 0 = none did."""
+        """`stop_index` is the log index of the decision to stop the attempt, or 0."""
         self._cpu, self._memory, self._pids, self._storage = c["cpu"], c["memory"], c["pids"], c["storage"]
         self._previous = c["previous"]
         self.fence, self.lost_index, self.priority = c["fence"], c["lost_index"], c["priority"]
-        """`fence`: 0 = it outlives its node's lease, else 1 + the seconds of grace that its end may take.
-        `lost_index`: index at which its node was declared lost, 0 = it is not, or has come back.
-        `priority`: its job's, as long as it is the newest of its allocation."""
+        """Meanings of these columns:
+
+        - `fence`: 0 if the attempt outlives its node's lease, else 1 + its stop grace period in seconds.
+        - `lost_index`: the log index at which its node was declared lost, or 0 if the node is not lost.
+        - `priority`: the job's priority, kept up to date while this is the allocation's newest attempt.
+        """
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
-        """Named resources of attempts that have some."""
+        """Named resources, for the attempts that have any."""
         self.gpus: Objects[GpuShare] = Objects(GpuShare)
         self.cgroups: Objects[str] = Objects(str)
         self.exits: Objects[Exit] = Objects(Exit)
         self.causes: dict[int, str] = {}
-        """Why the cluster stopped an attempt, in words.  No snapshot has them, so nothing may be decided by them."""
+        """Why the cluster stopped an attempt. Not in snapshots, so no decision may depend on it."""
 
     def add(self, *, job: int, ordinal: int, attempt: int, epoch: int, node: int, version: int, need: Capacity,
             ports: tuple[int, ...], placed_ms: int, previous: int, fence: int, priority: int) -> int:  # fmt: skip
-        """A row for a new attempt in state placed; `previous` is the row before it or NONE."""
+        """Add an attempt in state `placed` and return its row. `previous` is the row of its predecessor or `NONE`."""
         row = self.table.new_row()
         fill(self._placed, row, (
             job, ordinal, attempt, epoch, node, version, need.cpu_millicores, need.memory_bytes, need.pids,
@@ -106,61 +109,61 @@ class AttemptTable:
         return row
 
     def state(self, row: int) -> AllocationState:
-        """State of the attempt."""
+        """Return the state of an attempt."""
         return STATES[self._state[row]]
 
     def set_state(self, row: int, state: AllocationState) -> None:
-        """Enter a state that `scheduler.lifecycle` allows."""
+        """Set the state. The caller has checked the transition."""
         self._state[row] = STATE_CODE[state]
 
     def standing(self, row: int) -> AllocationState:
-        """The state by which `scheduler.lifecycle` is asked: an unknown attempt whose stop is committed is stopping."""
+        """Return the state to use for transitions: an unknown attempt with a committed stop counts as stopping."""
         code = self._state[row]
         stopping = code == UNKNOWN_CODE and self.stop_index[row] > 0
         return AllocationState.STOPPING if stopping else STATES[code]
 
     def states(self, rows: Int64s) -> Int64s:
-        """State codes (positions in `STATES`) of many rows."""
+        """Return the state codes (positions in `STATES`) of many rows."""
         return self._state.gather(rows)
 
     def may_run(self, row: int) -> bool:
-        """Whether it runs, or will probably turn out to, and nobody has told it to stop."""
+        """Return whether the attempt is running, or probably running, and has no stop order."""
         return self._state[row] == RUNNING_CODE or bool(self.untold(np.array([row]))[0])
 
     def untold(self, rows: Int64s) -> NDArray[np.bool_]:
-        """Which of these attempts are on a node that was lost and is back, and has yet to tell of them."""
+        """Return which attempts are on a node that returned after being lost and has not reported them yet."""
         found: NDArray[np.bool_] = self.states(rows) == UNKNOWN_CODE
         found &= (self.lost_index.gather(rows) == 0) & (self.stop_index.gather(rows) == 0)
         return found
 
     def running_rows(self) -> Int64s:
-        """All that do, ascending."""
+        """Return the rows of all running attempts, ascending."""
         return np.flatnonzero(self._state.dense(self.table.rows) == RUNNING_CODE)
 
     def order_stop(self, rows: Int64s, index: int) -> None:
-        """Stop attempts that were placed or running, by a decision committed at `index`."""
+        """Mark placed or running attempts as stopping by the decision at `index`."""
         self._state.scatter(rows, STATE_CODE[AllocationState.STOPPING])
         self.stop_index.scatter(rows, index)
 
     def note_cause(self, rows: Iterable[int], cause: str) -> None:
-        """These attempts are about to be stopped; those that are told to already keep their first cause."""
+        """Record why attempts are about to be stopped. Those already stopping keep their first cause."""
         self.causes.update((row, cause) for row in rows if not self.stop_index[row])
 
     def need(self, row: int) -> Capacity:
-        """What the attempt books."""
+        """Return the resources allocated to an attempt."""
         extended = self.extended.get(row, _NOTHING)
         return Capacity(self._cpu[row], self._memory[row], self._pids[row], self._storage[row], extended)
 
     def amounts(self, rows: Int64s) -> list[Int64s]:
-        """What many attempts book, by resource in the order of `dimensions.RESOURCES`."""
+        """Return the resources allocated to many attempts, one array for each of `RESOURCES`."""
         return [column.gather(rows) for column in (self._cpu, self._memory, self._pids, self._storage)]
 
     def previous(self, row: int) -> int:
-        """The attempt before, or NONE."""
+        """Return the row of the previous attempt, or `NONE`."""
         return self._previous[row] - 1
 
     def chain(self, row: int) -> list[int]:
-        """`row` and the kept attempts before it, newest first."""
+        """Return `row` and its retained predecessors, newest first."""
         rows = []
         while row != NONE:
             rows.append(row)
@@ -168,7 +171,7 @@ class AttemptTable:
         return rows
 
     def count_over(self, newest: Int64s) -> int:
-        """How many attempts of these chains are over though nobody says so: each ended with its lost node's lease."""
+        """Count the attempts in these chains that ended with a lost node's lease but were never reported."""
         count, rows = 0, newest[newest != NONE]
         while len(rows):
             over = (self.states(rows) == UNKNOWN_CODE) & (self.lost_index.gather(rows) > 0)
@@ -178,20 +181,20 @@ class AttemptTable:
         return count
 
     def find(self, newest: int, epoch: int) -> int:
-        """The row of `epoch` in the chain that starts at `newest`, or NONE."""
+        """Return the row with this epoch in the chain that starts at `newest`, or `NONE`."""
         row = newest
         while row != NONE and self.epoch[row] != epoch:
             row = self.previous(row)
         return row
 
     def drop(self, newest: int) -> None:
-        """Free a whole chain; none of it may be live."""
+        """Free a whole chain, which must contain no live attempt."""
         for row in self.chain(newest):
             self._free(row)
 
     def drop_many(self, newest: Int64s) -> None:
-        """`drop` for many chains at once."""
-        if len(newest) <= 1:  # rows are freed in the same order either way, and arrays cost more
+        """Like `drop`, for many chains."""
+        if len(newest) <= 1:  # same order of freed rows, without the cost of arrays
             for row in newest.tolist():
                 self.drop(row)
             return
@@ -207,7 +210,7 @@ class AttemptTable:
             self._forget(row)
 
     def _trim(self, newest: int) -> None:
-        """Free ended attempts beyond `HISTORY_KEPT`; what is still booked on a lost node stays, however old."""
+        """Free ended attempts beyond `HISTORY_KEPT`. Live attempts on lost nodes stay, however old."""
         rows = self.chain(newest)
         if len(rows) <= HISTORY_KEPT + 1:
             return
@@ -234,11 +237,11 @@ class AttemptTable:
         self.causes.pop(row, None)
 
     def used_rows(self) -> Int64s:
-        """Rows that hold an attempt, ascending."""
+        """Return the rows in use, ascending."""
         return np.flatnonzero(self.epoch.dense(self.table.rows))
 
     def snapshot(self) -> AttemptTable:
-        """The same attempts, held still; O(pages)."""
+        """Return a copy-on-write snapshot in O(pages)."""
         still = AttemptTable(self.table.snapshot())
         still.ports, still.extended, still.gpus = (
             self.ports.snapshot(), self.extended.snapshot(), self.gpus.snapshot()
@@ -247,7 +250,7 @@ class AttemptTable:
         return still
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated: all of it."""
+        """Return the replicated sections."""
         objects: dict[str, Section] = {
             "attempts/ports": self.ports,
             "attempts/extended": self.extended,

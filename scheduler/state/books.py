@@ -1,10 +1,7 @@
-"""The steps that keep jobs, attempts and nodes in agreement.
+"""The state store: all tables, and the operations that change several of them at once.
 
-Owns: placing, stopping and ending an attempt as one change of all three tables.  Must not know: commands, or who asked.
-
-Every live attempt is booked on exactly one node and counted in exactly one job, and is the newest of
-its allocation, unless it is what became of one on a lost node: unknown, or stopping after its node's
-return.  So an allocation never has two attempts of which both may be wanted.
+Every live attempt is allocated on exactly one node and counted in exactly one job. It is the newest attempt of its
+allocation, unless it was left behind on a lost node. So an allocation never has two attempts that are both wanted.
 """
 
 from __future__ import annotations
@@ -46,12 +43,12 @@ from scheduler.state.shards import ShardTable
 
 _UNKNOWN: Final = AllocationState.UNKNOWN
 _STARTED: Final = Happening.STARTED
-"""Kept at hand: to ask an enumeration for a member takes as long as a call."""
+"""Cached because looking up an enum member is as slow as a call."""
 LOST_EXIT = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node was rebooted")
 
 
 class Books:
-    """The three tables and the steps that change more than one of them."""
+    """All tables of the replicated state."""
 
     def __init__(self) -> None:
         self.jobs = JobTable()
@@ -61,7 +58,7 @@ class Books:
         self.shards = ShardTable()
         self.nominations = Nominations()
         self.rules = 0
-        """Version of the command that is being applied: one below a change of the rules is applied the old way."""
+        """The version of the command being applied. A future change of behaviour must branch on it."""
         self.clients = SessionTable()
         self.locks = LockTable()
         self.namespaces = NamespaceTable()
@@ -72,29 +69,29 @@ class Books:
         self.budgets = Budgets(self.jobs, self.attempts)
 
     def find(self, allocation: str, epoch: int) -> int:
-        """The row of this attempt, or NONE."""
+        """Return the row of an attempt, or `NONE`."""
         job, ordinal = self.locate(allocation)
         return NONE if job is None else self.attempts.find(job.newest_row(ordinal), epoch)
 
     def locate(self, allocation: str) -> tuple[JobRecord | None, int]:
-        """The job and ordinal of an allocation id; (None, 0) when there is no such job."""
+        """Return the job and ordinal of an allocation id, or (None, 0) if there is no such job."""
         name, _, index = allocation.rpartition(".")
         job = self.jobs.by_id.get(name)
         return (None, 0) if job is None or not is_index(index) else (job, int(index))
 
     def is_live(self, row: int) -> bool:
-        """Whether this attempt exists and still books capacity."""
+        """Return whether the attempt exists and still holds capacity."""
         return row != NONE and self.attempts.state(row) in LIVE
 
     def is_holding(self, row: int) -> bool:
-        """Whether this attempt keeps another of its allocation from being placed."""
+        """Return whether the attempt prevents a new attempt of its allocation."""
         return row != NONE and self.attempts.state(row) in HOLDING
 
     def place(self, job: JobRecord, ordinal: int, slot: int, *, index: int, time_ms: int) -> int:
-        """Book a new attempt; the caller has checked every rule.  Returns its row."""
+        """Add an attempt on a node and return its row. The caller has checked every rule."""
         attempts = self.attempts
         before = job.newest_row(ordinal)
-        assert not self.is_holding(before), "an allocation has one attempt that may be wanted"
+        assert not self.is_holding(before), "an allocation has at most one wanted attempt"
         attempt = attempts.attempt[before] + 1 if before != NONE else 1
         row = attempts.add(
             job=job.number, ordinal=ordinal, attempt=attempt, epoch=index, node=slot, version=job.version,
@@ -106,7 +103,7 @@ class Books:
         job.newest[ordinal] = row
         backing_off = job.waiting.backing_off()
         job.waiting.discard(ordinal)
-        if backing_off or not job.waiting.ready_count():  # else the job waits as it did
+        if backing_off or not job.waiting.ready_count():  # otherwise the job's place in the queue is unchanged
             self.jobs.note_waiting(job)
         job.count_on(slot, 1)
         self.jobs.crowd.grew(job.id, slot)
@@ -123,7 +120,7 @@ class Books:
         return row
 
     def _follow(self, job: JobRecord, before: int, row: int, index: int) -> None:
-        """An attempt comes after another one of its allocation."""
+        """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
         attempts = self.attempts
         goes_on = job.is_present(attempts.version[before], attempts.epoch[before])
         if goes_on and not attempts.stop_index[before]:
@@ -132,22 +129,22 @@ class Books:
             self._supersede(before, index)
 
     def _supersede(self, row: int, index: int) -> None:
-        """An unknown attempt is replaced: its node, should it come back, is told to stop it."""
+        """Order an unknown attempt to stop, in case its node returns."""
         if not self.attempts.stop_index[row]:
             self.attempts.stop_index[row] = index
         self.nodes.touch_stops(self.attempts.node[row], index)
 
     def order_stops(self, job: JobRecord, first: int, index: int) -> None:
-        """Commit the stop of every live attempt from ordinal `first` on.
+        """Order every live attempt from ordinal `first` on to stop.
 
-        A stopping attempt is its own stop record: the node is told of it until it reports the exit.
+        A stopping attempt is its own stop record: the node receives the order until it reports the exit.
         """
         if first < len(job.newest):
             rows = job.newest[first:]
             self.order_stop_rows(rows[rows != NONE], index)
 
     def order_stop_rows(self, rows: Int64s, index: int) -> None:
-        """Commit the stop of those of these attempts that are live."""
+        """Order the live attempts among these rows to stop."""
         if not len(rows):
             return
         self.jobs.eased += 1
@@ -161,9 +158,9 @@ class Books:
             self.nodes.touch_stops(slot, index)
 
     def rank(self, job: JobRecord) -> None:
-        """Have what is live of a job count by the priority that the job has now.
+        """Apply the job's current priority to its live attempts.
 
-        Else it could be displaced by what is less important than the job, even by others of its own.
+        Otherwise they could be preempted by a job of lower priority, or by the job's own new allocations.
         """
         attempts, levels, priority = self.attempts, self.nodes.levels, job.spec.priority
         rows = job.newest[job.newest != NONE]
@@ -176,7 +173,7 @@ class Books:
         self.jobs.eased += 1
 
     def idle(self, job: JobRecord, first: int, end: int) -> list[int]:
-        """Ordinals in ``[first, end)`` that no attempt holds."""
+        """Return the ordinals in ``[first, end)`` whose newest attempt does not block a new one."""
         rows = job.newest[first:end]
         if not len(rows):
             return []
@@ -186,7 +183,7 @@ class Books:
         return (np.flatnonzero(~held) + first).tolist()
 
     def note_started(self, row: int, time_ms: int) -> None:
-        """The node says that the attempt runs."""
+        """Record the node's report that an attempt is running."""
         attempts = self.attempts
         was_unknown = attempts.state(row) is _UNKNOWN
         after = next_state(attempts.standing(row), _STARTED)
@@ -201,7 +198,7 @@ class Books:
             self.reconsider(self.job_of(row), attempts.ordinal[row])
 
     def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
-        """The node (or its reboot) says that the attempt is over: the only step that frees capacity."""
+        """Record that an attempt has ended. This is the only operation that frees capacity."""
         attempts = self.attempts
         job, ordinal, slot = self.job_of(row), attempts.ordinal[row], attempts.node[row]
         after = next_state(attempts.standing(row), happening_of(end))
@@ -212,7 +209,7 @@ class Books:
         attempts.ended_ms[row] = time_ms
         self._count_end(row, after, time_ms)
         self.failures.record(job, row)
-        if attempts.version[row] >= job.shape_version:  # it has what the job asks for now
+        if attempts.version[row] >= job.revision_start:  # it has the job's current requests
             need, ports, takes, told = job.need, job.ports, job.takes, job.takes_shown
         else:
             need, ports, takes = attempts.need(row), attempts.ports.get(row, ()), self.taken_by(row)
@@ -224,7 +221,7 @@ class Books:
         self.nodes.touch(slot, index)
         job.count_on(slot, -1)
         self.jobs.crowd.grew(job.id, slot, -1)
-        self.jobs.eased += 1  # less important work may have the room before a decider sees it free
+        self.jobs.eased += 1  # lower-priority work may take the capacity before a planner sees it free
         change = self._released(job, row, index, told, f"{after}: {end.reason}")
         self._after_end(job, ordinal, time_ms)
         if job.spec.gang and ordinal in job.waiting and job.newest_row(ordinal) == row:
@@ -234,7 +231,7 @@ class Books:
     def _hold_capacity(self, job: JobRecord, row: int) -> None:
         """Keep an ended gang member's capacity for its next attempt, unless the cluster took it away."""
         attempts, slot = self.attempts, self.attempts.node[row]
-        is_updated = job.standing.rolls and attempts.version[row] < job.shape_version
+        is_updated = job.standing.rolls and attempts.version[row] < job.revision_start
         if is_updated or not attempts.stop_index[row]:
             generation = self.nodes.entries[slot].generation
             self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))
@@ -265,36 +262,36 @@ class Books:
         self.note_finished(job, time_ms)
 
     def forget(self, job: JobRecord, ordinal: int) -> None:
-        """Drop the ended attempts of an allocation that is wanted no more, once all have ended."""
+        """Drop the attempts of a surplus allocation, once all of them have ended."""
         row = job.newest_row(ordinal)
         if row != NONE and not any(self.is_live(kept) for kept in self.attempts.chain(row)):
             self.attempts.drop(row)
             job.newest[ordinal] = NONE
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
-        """Keep `jobs.finished` true: nothing of the job lives or waits, and nothing will by itself."""
+        """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""
         idle = job.live == 0 and not len(job.waiting) and not job.quarantine
-        ends = job.spec.timetable == ONCE and (job.replicas > 0 or job.spec.workload.kind == "batch")
+        ends = job.spec.cron == ONCE and (job.replicas > 0 or job.spec.workload.kind == "batch")
         if idle and (job.stopped or ends):
             self.jobs.finished.setdefault(job.number, time_ms)
         else:
             self.jobs.finished.pop(job.number, None)
 
     def remove_job(self, job: JobRecord) -> None:
-        """Forget a finished job with all its attempts."""
+        """Remove a finished job and all its attempts."""
         self.attempts.drop_many(job.newest[job.newest != NONE])
         self.nominations.drop_all(job.number)
         self.failures.forget(job)
         self.jobs.remove(job)
 
     def sections(self) -> dict[str, Section]:
-        """Everything that is replicated, by name; the rest is derived (`scheduler.state.rebuild`)."""
+        """Return all replicated sections by name. Everything else is derived (`snapshot.rebuild`)."""
         parts = (self.jobs, self.nodes, self.attempts, self.shards, self.clients, self.locks, self.nominations,
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {name: section for part in parts for name, section in part.sections().items()}
 
     def reconsider(self, job: JobRecord, ordinal: int) -> None:
-        """Put the allocation on or off the queue, as its newest attempt says."""
+        """Add the allocation to the pending queue or remove it, according to its newest attempt."""
         due = due_ms(job, self.attempts, ordinal)
         if due is None:
             job.waiting.discard(ordinal)
@@ -303,25 +300,25 @@ class Books:
         self.jobs.note_waiting(job)
 
     def job_of(self, row: int) -> JobRecord:
-        """The job an attempt belongs to."""
+        """Return the job of an attempt."""
         return self.jobs.by_number[self.attempts.job[row]]
 
     def taken_by(self, row: int) -> Amounts:
-        """What an attempt counts for in its namespace."""
+        """Return what an attempt is charged to its namespace."""
         held = self.attempts.gpus.get(row)
         return taken_by(self.attempts.need(row), 0 if held is None else held.thousandths * len(held.devices))
 
     def allocation_of(self, row: int) -> str:
-        """The allocation id of an attempt."""
+        """Return the allocation id of an attempt."""
         return self.job_of(row).allocation(self.attempts.ordinal[row])
 
     def gpus_shown(self, row: int) -> dict[str, Any]:
-        """What an attempt has of GPUs, if it has any, for the trace."""
+        """Return the trace fields for an attempt's GPUs, if it has any."""
         held = self.attempts.gpus.get(row)
         return {} if held is None else {"gpus": {"devices": list(held.devices), "thousandths": held.thousandths}}
 
     def _released(self, job: JobRecord, row: int, index: int, taken: dict[str, Any], why: str) -> Change:
-        """The trace's `place` event of an attempt that is over; `taken` is what it had."""
+        """Return the `place` trace event for an ended attempt. `resources` describes what it held."""
         attempts = self.attempts
         fields: dict[str, Any] = {
             "do": "release",

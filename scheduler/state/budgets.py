@@ -1,12 +1,9 @@
-"""Disruption budgets: how many allocations of a job may be stopped now for the sake of something else.
+"""Disruption budgets: how many allocations of a job preemption and drains may stop.
 
-Owns: what counts as available, and what budgets hold in place.  Must not know: who wants to stop what, or why.
-
-Preemption and drains ask here at apply, where each stop that is committed counts for the next: so two plans that know
-nothing of each other cannot break a budget together.  Available is what runs and is not being stopped; whatever else
-keeps the others from running, a crash or a lost node, counts against the budget.  What a node that was lost and is back
-has yet to tell of is not available, and its stop takes from the budget all the same: it probably runs.  A job's own
-changes are not asked, nor is a NoExecute taint (as in Kubernetes).
+Budgets are checked at apply, where each committed stop counts against the next. So two independent plans cannot exceed
+a budget together. An allocation is available if it is running and not stopping. An unreported attempt on a returned
+node is not available, but stopping it uses the budget, because it probably runs. As in Kubernetes, budgets do not limit
+a job's own updates or NoExecute taints.
 """
 
 from __future__ import annotations
@@ -23,35 +20,35 @@ from scheduler.state.jobs import JobRecord, JobTable
 
 
 class Standing(Struct, frozen=True):
-    """Where a job stands by its budget; without one nothing is needed."""
+    """A job's available and required allocations. Without a budget, none are required."""
 
     available: int
     needed: int
 
     @property
     def spare(self) -> int:
-        """How many more may be stopped."""
+        """How many more allocations may be stopped."""
         return max(0, self.available - self.needed)
 
     def __str__(self) -> str:
-        return f"{self.available} run, {self.needed} have to"
+        return f"{self.available} available, {self.needed} required"
 
 
 class Budgets:
-    """Those of all jobs."""
+    """Evaluate the disruption budgets of all jobs."""
 
     def __init__(self, jobs: JobTable, attempts: AttemptTable) -> None:
         self._jobs = jobs
         self._attempts = attempts
 
     def standing(self, job: JobRecord) -> Standing:
-        """Where the job stands now."""
+        """Return the job's current budget status."""
         rows = job.newest[: job.replicas]
         rows = rows[rows != NONE]
         return Standing(int((self._attempts.states(rows) == RUNNING_CODE).sum()), job.spec.available_min)
 
     def taken_from(self, rows: Iterable[int]) -> dict[int, list[int]]:
-        """Those of these attempts whose stop takes from a budget, by job number; `NONE` stands for one that is gone."""
+        """Return the attempts whose stop would use a budget, by job number. `NONE` rows are ignored."""
         taken: dict[int, list[int]] = {}
         guarded = self._jobs.guarded
         for row in rows if guarded else ():
@@ -60,7 +57,7 @@ class Budgets:
         return taken
 
     def broken_by(self, rows: Iterable[int]) -> str:
-        """Whose budget the stop of these attempts would break, in words; "" when nobody's."""
+        """Describe the budget that stopping these attempts would violate, or return ""."""
         for number, ours in self.taken_from(rows).items():
             job = self._jobs.by_number[number]
             if len(ours) > (now := self.standing(job)).spare:
@@ -68,16 +65,16 @@ class Budgets:
         return ""
 
     def held(self) -> Held | None:
-        """What budgets that are used up hold in place now; None when no job has one."""
+        """Return the attempts that exhausted budgets protect, or None if no job has a budget."""
         if not self._jobs.guarded:
             return None
         rows, spare = self._guarded()
         return self._held(rows[spare <= 0])
 
     def held_back(self, priority: int, *, anywhere: bool = False) -> Held | None:
-        """What has to stay on each node of work below this priority, however much may go elsewhere; None as above.
+        """Return the attempts below `priority` that must stay on each node even if the whole budget is spent there.
 
-        With `anywhere`: what has to stay if as much as may goes of all nodes at once.
+        With `anywhere`, the budget is spent across all nodes instead. The result is None if no job has a budget.
         """
         if not self._jobs.guarded:
             return None
@@ -87,12 +84,12 @@ class Budgets:
         place = self._attempts.job.gather(rows) << 32
         if not anywhere:
             place |= self._attempts.node.gather(rows)
-        order = np.lexsort((self._attempts.priority.gather(rows), place))  # the least important there first
+        order = np.lexsort((self._attempts.priority.gather(rows), place))  # lowest priority first within each group
         _, first, group = np.unique(place[order], return_index=True, return_inverse=True)
         return self._held(rows[order][np.arange(len(rows)) - first[group] >= spare[order]])
 
     def _guarded(self) -> tuple[Int64s, Int64s]:
-        """What runs of jobs with a budget, and how many more of its job may be stopped."""
+        """Return the running attempts of jobs with a budget, and for each how many stops its job allows."""
         guarded, rows = self._jobs.guarded, self._attempts.running_rows()
         jobs = self._attempts.job.gather(rows)
         needed = np.zeros(self._jobs.next_number, dtype=np.int64)
@@ -108,9 +105,9 @@ class Budgets:
 
 
 class Held:
-    """Attempts that budgets hold in place.
+    """Attempts that disruption budgets protect.
 
-    It says where looking closer is in vain, and why, and decides nothing: named resources are not in it.
+    Used only to shortlist nodes and to explain decisions, because it ignores named resources.
     """
 
     def __init__(self, rows: Int64s, job: Int64s, node: Int64s, priority: Int64s, amounts: Sequence[Int64s]) -> None:
@@ -121,7 +118,7 @@ class Held:
         self._amounts = amounts
 
     def up_to(self, priority: int, nodes: int) -> list[Int64s]:
-        """What those of that priority or less take on each node, by resource."""
+        """Return the usage of the attempts up to this priority, by resource and node."""
         low = self._priority <= priority
         found = [np.zeros(nodes, dtype=np.int64) for _ in self._amounts]
         for total, amounts in zip(found, self._amounts, strict=True):
@@ -129,15 +126,15 @@ class Held:
         return found
 
     def keeps(self, rows: Int64s) -> NDArray[np.bool_]:
-        """Which of these attempts they are."""
+        """Return which of these rows are protected."""
         return np.isin(rows, self._rows)
 
     def nodes_of(self, job: int) -> Int64s:
-        """The node of each that is of this job."""
+        """Return the node of each protected attempt of a job."""
         nodes: Int64s = self._node[self._job == job]
         return nodes
 
     def jobs_on(self, nodes: Int64s, priority: int) -> list[int]:
-        """Numbers of the jobs of those of that priority or less on these nodes, ascending."""
+        """Return the numbers of the jobs with protected attempts up to this priority on these nodes, ascending."""
         jobs = self._job[np.isin(self._node, nodes) & (self._priority <= priority)]
         return [int(job) for job in np.unique(jobs)]

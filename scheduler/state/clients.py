@@ -1,12 +1,12 @@
-"""Client sessions: each request of one takes effect once, however often it is asked (dissertation §6.3).
+"""Client sessions and distributed locks.
 
-Owns: which sessions there are, the answers that they remember, and what ends one.
-Must not know: what a request does, or when a session has run out (`scheduler.client_keeper`).
+A session makes each request take effect once, however often it is retried (Raft dissertation §6.3). It caches a
+response in slot ``serial mod WINDOW``, so its memory is bounded without acknowledgements. The client must use
+increasing serials and keep at most `WINDOW` requests outstanding. A request whose response was evicted, or whose
+session has ended, is rejected and never applied again.
 
-A session remembers the answer to a request in place ``serial mod WINDOW``, until another request needs the place.  So
-its memory is bounded without a word from the client, who only has to number its requests upwards and to have at most
-`WINDOW` of them without an answer.  What comes after its answer is forgotten, or after its session is over, is
-refused: it may have taken effect long ago, and never does a second time.
+A lock is held by at most one session and granted in request order. The fencing token is the log index of the grant, so
+tokens increase without any record of free locks.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from scheduler.state.results import Change, Result, SessionResult
 
 SESSIONS_MAX: Final = 10_000
 WINDOW: Final = 1_024
-"""Requests of one session whose answers are remembered, and so may be without one."""
+"""Cached responses per session, and so the most requests that may be outstanding."""
 ANSWERS_MAX: Final = 1 << 18
-"""Remembered in all sessions together."""
+"""Cached responses in all sessions together."""
 
 
 class SessionRow(Struct, frozen=True, array_like=True):
-    """What is replicated of a session besides its answers."""
+    """A session's replicated record, without its cached responses."""
 
     session: str
     ttl_ms: int
@@ -42,19 +42,19 @@ class SessionRow(Struct, frozen=True, array_like=True):
 
 
 class Answered(Struct, frozen=True, array_like=True):
-    """A request that took effect: its serial, and its encoded result."""
+    """The serial and encoded result of an applied request."""
 
     serial: int
     result: bytes
 
 
 class SessionTable:
-    """The sessions that are open."""
+    """The open sessions."""
 
     def __init__(self) -> None:
         self.named: Named[SessionRow] = Named(SessionRow, lambda row: row.session)
         self.answers: Objects[Answered] = Objects(Answered)
-        """By number of the session · `WINDOW` + place."""
+        """Keyed by session number * `WINDOW` + slot."""
 
     def __len__(self) -> int:
         return len(self.named)
@@ -63,11 +63,11 @@ class SessionTable:
         return session in self.named
 
     def get(self, session: str) -> SessionRow | None:
-        """The session of that name, if it is open."""
+        """Return the session, if it is open."""
         return self.named.get(session)
 
     def opened_after(self, index: int) -> list[SessionRow]:
-        """Sessions opened after that index, newest first; costs as much as there are."""
+        """Return the sessions opened after `index`, newest first, in O(result)."""
         found = []
         for session in reversed(self.named.number_of):
             row = self.named.rows[self.named.number_of[session]]
@@ -77,29 +77,29 @@ class SessionTable:
         return found
 
     def forget(self, session: str) -> None:
-        """Drop a session with its answers."""
+        """Remove a session and its cached responses."""
         first = self.named.remove(session) * WINDOW
         for place in range(first, first + WINDOW):
             self.answers.discard(place)
 
     def read_back(self) -> None:
-        """Derive the names of what was loaded, in the order in which they were opened."""
+        """Rebuild the name index after loading, in the order in which the sessions were opened."""
         self.named.read_back()
         opened = sorted(self.named.number_of.items(), key=lambda item: self.named.rows[item[1]].opened_index)
         self.named.number_of = dict(opened)
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         return {"clients/sessions": self.named.rows, "clients/answers": self.answers}
 
 
 def open_session(sessions: SessionTable, index: int, command: OpenSession) -> SessionResult:
-    """Begin a session; its name never comes again, also after a restore to an earlier index."""
+    """Open a session. Its id is never reused, even after a restore to an earlier index."""
     session = f"{command.time_ms:x}-{index}"
     if len(sessions) >= SESSIONS_MAX:
         return SessionResult(
             index=index, session="", code="too-many-sessions", message=f"{SESSIONS_MAX} client sessions are open",
-            hint="close those that are not needed; each ends by itself when it is not renewed",
+            hint="close unused sessions; a session also expires when it is not renewed",
         )  # fmt: skip
     sessions.named.put(SessionRow(session, command.ttl_ms, command.client, index, command.time_ms))
     fields = {"do": "open", "index": index, "session": session, "ttl_ms": command.ttl_ms, "client": command.client}
@@ -107,7 +107,7 @@ def open_session(sessions: SessionTable, index: int, command: OpenSession) -> Se
 
 
 def end_sessions(sessions: SessionTable, locks: LockTable, index: int, command: EndSessions) -> Result:
-    """End those that are still open: first nobody of them waits for anything, then what they held is passed on."""
+    """End the sessions that are still open, and pass on their locks."""
     ended = {session: None for session in command.sessions if session in sessions}
     changes: list[Change] = []
     for session in ended:
@@ -118,12 +118,12 @@ def end_sessions(sessions: SessionTable, locks: LockTable, index: int, command: 
 
 
 def once(sessions: SessionTable, index: int, command: Once, carry_out: Callable[[], Result]) -> Result:
-    """The answer to a request of a session, which is carried out unless it was before."""
+    """Apply a session's request, or return the cached response if it was applied before."""
     number = sessions.named.number_of.get(command.session)
     if number is None:
         return _refused(
             index, "session-expired", f"the session {command.session} is over",
-            "whether an earlier try took effect is not known: look, then open a new session",
+            "an earlier try may have taken effect: check its outcome, then open a new session",
         )  # fmt: skip
     place = number * WINDOW + command.serial % WINDOW
     known = sessions.answers.get(place)
@@ -132,11 +132,11 @@ def once(sessions: SessionTable, index: int, command: Once, carry_out: Callable[
     if known is not None and known.serial > command.serial:
         return _refused(
             index, "answer-forgotten", f"request {command.serial} is older than the last {WINDOW} of its session",
-            "number requests upwards, and ask again only for those that are not answered",
+            "use increasing serials, and retry only requests that have no response",
         )  # fmt: skip
     if known is None and len(sessions.answers) >= ANSWERS_MAX:
         return _refused(
-            index, "too-many-answers", f"{ANSWERS_MAX} answers are remembered for client sessions",
+            index, "too-many-answers", f"{ANSWERS_MAX} responses are cached for client sessions",
             "close sessions that are not needed",
         )  # fmt: skip
     result = carry_out()
@@ -145,7 +145,7 @@ def once(sessions: SessionTable, index: int, command: Once, carry_out: Callable[
 
 
 def _told(command: Once, change: Change) -> Change:
-    """A change, with the request that caused it: the trace shows by it that none has two effects."""
+    """Tag a trace event with its request, so that checkers can verify that no request is applied twice."""
     kind, fields = change
     caused: dict[str, Any] = {"session": command.session, "serial": command.serial}
     return kind, {**fields, "request": caused}

@@ -1,11 +1,4 @@
-"""Applying Collect: forgetting what finished long ago.
-
-Owns: which jobs are garbage, and in what order.  Must not know: who asks, or what time it is.
-
-A finished job has no live attempt: each of them was reported over by its node, or its node was
-rebooted.  So nothing that still books capacity is ever collected (DESIGN.md §4).  With a job go
-its attempts and its remembered requests; their rows are used again, under a new row generation.
-"""
+"""Apply Collect: garbage collect jobs that finished long ago."""
 
 from __future__ import annotations
 
@@ -18,19 +11,19 @@ from scheduler.state.results import Change, CollectResult
 
 FINISHED_KEPT_MS: Final = 3_600_000
 FINISHED_KEPT: Final = 100_000
-"""Finished allocations; a job counts as one more than it has."""
+"""The most finished allocations to keep. Each job counts as one extra."""
 COLLECTED_AT_ONCE: Final = 2_048
-"""Allocations in one command, unless a single job has more."""
+"""The most allocations that one command collects, unless a single job has more."""
 
 
 def due(books: Books, now_ms: int) -> Collect | None:
-    """The command that is worth proposing at `now_ms` (Unix milliseconds), if any."""
+    """Return the Collect command to propose at `now_ms` (Unix milliseconds), or None if there is no garbage."""
     command = Collect(max(0, now_ms - FINISHED_KEPT_MS), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
     return command if _garbage(books, command) else None
 
 
 def collect(books: Books, index: int, command: Collect) -> CollectResult:
-    """Forget what `command` describes."""
+    """Garbage collect finished jobs with their attempts and request ids. Finished jobs hold no capacity."""
     changes: list[Change] = []
     collected = []
     for job in _garbage(books, command):
@@ -42,7 +35,7 @@ def collect(books: Books, index: int, command: Collect) -> CollectResult:
 
 
 def _garbage(books: Books, command: Collect) -> list[JobRecord]:
-    """Longest finished first, as many as go at once."""
+    """Return the jobs that the command collects, longest finished first."""
     jobs = books.jobs
     kept = sum(_weight(jobs.by_number[number]) for number in jobs.finished)
     found: list[JobRecord] = []

@@ -1,10 +1,3 @@
-"""Numbers of many rows: int64 columns in pages.
-
-Owns: growth, row reuse, and pages that are copied on the first write after a freeze, so
-that a frozen state can be written out while the live one moves on (DESIGN.md §4).
-Must not know: what a column means.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,25 +10,25 @@ from numpy.typing import NDArray
 from scheduler.state.paged import Page, Section, Value
 
 PAGE_ROWS = 4096
-"""A power of two; a state written with other pages cannot be read."""
+"""Must be a power of two. Changing it makes existing snapshots unreadable."""
 _FEW: Final = 64
-"""So few rows are read one by one: looking through all pages for them takes longer."""
+"""Up to this many rows are read one by one, which is faster than scanning all pages."""
 GENERATION: Final = "row_generation"
 
 Int64s = NDArray[np.int64]
 
 
 class Column:
-    """One growable int64 column; rows never written read 0.  A section of the state."""
+    """A growable int64 column and a `Section`. Rows that were never written read as 0."""
 
     def __init__(self) -> None:
         self._pages: list[Int64s] = []
         self._cells: list[memoryview] = []
-        """The same pages, for one row at a time: three times as fast as an array.  Frozen ones cannot be written to."""
+        """Memory views of the pages, three times faster for single rows. Those of frozen pages are read-only."""
         self._frozen: list[Page | None] = []
 
     def grow(self, rows: int) -> None:
-        """Make room for at least `rows` rows; a page takes memory once something is written to it."""
+        """Grow to at least `rows` rows. A page uses memory only after its first write."""
         while len(self._pages) * PAGE_ROWS < rows:
             self._add(*_blank(PAGE_ROWS))
 
@@ -52,28 +45,28 @@ class Column:
         page, cell = row // PAGE_ROWS, row & (PAGE_ROWS - 1)
         try:
             self._cells[page][cell] = value
-        except TypeError:  # the page is frozen, and asking each time would cost more
+        except TypeError:  # the page is frozen; checking before every write would cost more
             self._own(page)
             self._cells[page][cell] = value
 
     def pages(self) -> int:
-        """How many pages there are."""
+        """Return the number of pages."""
         return len(self._pages)
 
     def dense(self, rows: int) -> Int64s:
-        """The first `rows` rows as one fresh array."""
+        """Return a copy of the first `rows` rows."""
         if rows == 0:
             return np.zeros(0, dtype=np.int64)
         pages = self._pages[: (rows - 1) // PAGE_ROWS + 1]
         return np.concatenate(pages)[:rows]
 
     def few(self, rows: Iterable[int]) -> list[int]:
-        """Values of a few rows, in plain numbers."""
+        """Return the values of a few rows as Python integers."""
         cells, within = self._cells, PAGE_ROWS - 1
         return [cells[row // PAGE_ROWS][row & within] for row in rows]
 
     def gather(self, rows: Int64s) -> Int64s:
-        """Values of the given rows, in their order."""
+        """Return the values of the given rows, in that order."""
         if len(self._pages) == 1:
             return self._pages[0][rows]
         if len(rows) <= _FEW:
@@ -92,12 +85,12 @@ class Column:
             page[cells] = value
 
     def add(self, rows: Int64s, amount: int) -> None:
-        """Add one amount to many rows, each named once."""
+        """Add an amount to many distinct rows."""
         for page, cells in self._written(rows):
             page[cells] += amount
 
     def _written(self, rows: Int64s) -> Iterator[tuple[Int64s, Int64s]]:
-        """The pages that hold these rows, to be written to, each with the places in it."""
+        """Yield each writable page that holds some of the rows, with their offsets in it."""
         if len(self._pages) == 1 and len(rows):
             self._own(0)
             yield self._pages[0], rows
@@ -114,14 +107,14 @@ class Column:
             self._frozen[page] = None
 
     def snapshot(self) -> Column:
-        """The same column, held still; O(pages)."""
+        """Return a copy-on-write snapshot in O(pages)."""
         still = Column()
         self.freeze()
         still._pages, still._cells, still._frozen = list(self._pages), list(self._cells), list(self._frozen)
         return still
 
     def freeze(self) -> list[Page]:
-        """The pages as they are now; later writes go to copies."""
+        """Return the current pages. Later writes go to copies."""
         for number, page in enumerate(self._frozen):
             if page is None:
                 self._frozen[number] = _page(self._pages[number])
@@ -129,7 +122,7 @@ class Column:
         return [page for page in self._frozen if page is not None]
 
     def load(self, content: bytes) -> None:
-        """See `scheduler.state.paged.Section`."""
+        """Append a page from a snapshot."""
         if len(content) != PAGE_ROWS * 8:
             raise ValueError(f"a page of a column has {len(content)} bytes instead of {PAGE_ROWS * 8}")
         values = np.frombuffer(content, dtype="<i8")
@@ -140,11 +133,11 @@ class Column:
             self._add(*_blank(PAGE_ROWS))
 
     def encode_anew(self) -> None:
-        """See `scheduler.state.paged.Section`; integers are always written alike."""
+        """Do nothing: integers have only one encoding."""
 
 
 def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
-    """Write a new row, which is zeros, to several columns at once: much faster than one after the other."""
+    """Write a new, zeroed row to several columns. Much faster than separate assignments."""
     page, cell = row // PAGE_ROWS, row & (PAGE_ROWS - 1)
     for column, value in zip(columns, values, strict=True):
         if value:
@@ -156,7 +149,7 @@ def fill(columns: Iterable[Column], row: int, values: Iterable[int]) -> None:
 
 @lru_cache
 def _blank(rows: int) -> tuple[Int64s, Page]:
-    """The zeros that all pages are until they are written, held still like any frozen page."""
+    """Return the frozen page of zeros that all unwritten pages share."""
     zeros = np.zeros(rows, dtype=np.int64)
     zeros.flags.writeable = False
     return zeros, _page(zeros)
@@ -167,10 +160,9 @@ def _page(values: Int64s, content: bytes | None = None) -> Page:
 
 
 class Table:
-    """Columns that share their rows, with reuse of freed rows (lowest-freed last, a stack).
+    """Columns with a common set of rows. The most recently freed row is reused first.
 
-    The column `row_generation` counts how often a row was given back: a row number alone names
-    nothing for longer than its generation.
+    The `row_generation` column counts how often each row was freed. A row number is valid for one generation only.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -179,7 +171,7 @@ class Table:
         self._free: list[int] = []
 
     def new_row(self) -> int:
-        """A row of zeros."""
+        """Allocate a row of zeros."""
         if self._free:
             return self._free.pop()
         row = self.rows
@@ -190,16 +182,16 @@ class Table:
         return row
 
     def free_row(self, row: int) -> None:
-        """Give a row back; its values become 0."""
+        """Zero a row and free it."""
         for name, column in self.columns.items():
             if name == GENERATION:
                 column[row] += 1
-            elif column[row]:  # a page that is not written to is not copied
+            elif column[row]:  # avoid copying a page that does not change
                 column[row] = 0
         self._free.append(row)
 
     def free_many(self, rows: Int64s) -> None:
-        """`free_row` for each of `rows`, in their order."""
+        """Free several rows, in order."""
         for name, column in self.columns.items():
             if name == GENERATION:
                 column.add(rows, 1)
@@ -208,29 +200,29 @@ class Table:
         self._free.extend(rows.tolist())
 
     def rows_used(self) -> int:
-        """How many rows are taken."""
+        """Return the number of rows in use."""
         return self.rows - len(self._free)
 
     def free_rows(self) -> int:
-        """How many rows were given back and not taken again."""
+        """Return the number of freed rows that are not reused yet."""
         return len(self._free)
 
     def snapshot(self) -> Table:
-        """The same table, held still; O(pages)."""
+        """Return a copy-on-write snapshot in O(pages)."""
         still = Table(())
         still.columns = {name: column.snapshot() for name, column in self.columns.items()}
         still.rows, still._free = self.rows, self._free.copy()
         return still
 
     def sections(self, name: str) -> dict[str, Section]:
-        """The parts of this table, under names that begin with `name`."""
+        """Return the table's sections, with names that start with `name`."""
         rows: Value[tuple[int, tuple[int, ...]]] = Value(
             tuple[int, tuple[int, ...]], lambda: (self.rows, tuple(self._free)), self._put_rows
         )
         return {f"{name}/rows": rows} | {f"{name}/{column}": self.columns[column] for column in self.columns}
 
     def settle(self) -> None:
-        """After loading: make room in columns that the frozen state did not have, and check the others."""
+        """Check the column sizes after loading, and grow columns that the snapshot did not have."""
         pages = (self.rows + PAGE_ROWS - 1) // PAGE_ROWS
         for name, column in self.columns.items():
             if column.pages() not in (0, pages):

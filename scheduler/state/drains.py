@@ -1,8 +1,3 @@
-"""For whom a drain waits: what still runs on a drained node, and why it has not left.
-
-Owns: the words.  Must not know: who may leave next (`scheduler.rollout`).
-"""
-
 from __future__ import annotations
 
 from collections import Counter
@@ -15,7 +10,7 @@ from scheduler.state.jobs import JobRecord
 
 
 def waits_for(books: Books, slot: int) -> list[dict[str, Any]]:
-    """``{job, allocations, why}`` of what nobody has told to stop on a drained node, by job."""
+    """List ``{job, allocations, why}`` for the allocations on a draining node that have no stop order yet."""
     attempts = books.attempts
     there = Counter(attempts.job[row] for row in books.nodes.rows[slot] if not attempts.stop_index[row])
     jobs = sorted((books.jobs.by_number[number] for number in there), key=lambda job: job.id)
@@ -40,26 +35,26 @@ def displaced(books: Books, slot: int) -> list[dict[str, Any]]:
 
 
 def staying(books: Books, job: JobRecord) -> str:
-    """Where the job is on drained nodes, and why it stays there for now, in words; "" when it is on none."""
+    """Describe where and why the job still runs on draining nodes, or return ""."""
     found = []
     for slot in books.nodes.draining:
         if slot in job.per_node:
             count = sum(each["allocations"] for each in waits_for(books, slot) if each["job"] == job.id)
             found += [f"{count} on {books.nodes.names[slot]}"] if count else []
-    return f"{', '.join(found)}, which is drained: {_why(books, job)}" if found else ""
+    return f"{', '.join(found)}, which is draining: {_why(books, job)}" if found else ""
 
 
 def _why(books: Books, job: JobRecord) -> str:
     if job.quarantine:
         return "the job is quarantined"
     if job.spec.workload.kind == "batch":
-        return "a batch may finish"
+        return "batch jobs are allowed to finish"
     now, most = books.budgets.standing(job), job.spec.update.unavailable_max
     if now.needed and not now.spare:
         return f"its disruption budget: {now}"
     if not most:
         return "it is about to move"
     if len(job.waiting) and neighbours.means_itself(job.group, between.namespaces):
-        bound = "they have to be near each other: with strategy Recreate all would move at once"
+        bound = "pod affinity keeps them together: with strategy Recreate all would move at once"
         return f"it moves {most} at a time, but {bound}"
-    return f"it moves {most} at a time, each once those before are ready"
+    return f"it moves {most} at a time, each after the previous ones are ready"

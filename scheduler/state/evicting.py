@@ -1,12 +1,3 @@
-"""What a NoExecute taint does to work that is there already: who has to leave, and by when.
-
-Owns: evictions, and how long a taint is tolerated.  Must not know: why a node is tainted, or who looks at the clock.
-
-As in Kubernetes, who does not tolerate a taint leaves at once, and of several tolerations of one taint the first one
-counts.  One that ends (`tolerationSeconds`) is counted from when the taint came, or the allocation, if that was later;
-so the next leader goes on counting where the last one was.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -27,32 +18,32 @@ from scheduler.taints import spelled
 
 
 def evict_all(books: Books, index: int, command: Evict) -> Result:
-    """Stop what has stayed on these nodes for as long as it tolerates their taints."""
+    """Apply Evict: stop the attempts on these nodes whose `tolerationSeconds` have run out."""
     changes = []
     for node in command.nodes:
         slot = books.nodes.slot_of.get(node)
-        late = [] if slot is None else [row for row, ms in _ends(books, slot) if ms <= command.time_ms]
+        late = [] if slot is None else [row for row, ms in _eviction_deadlines(books, slot) if ms <= command.time_ms]
         if slot is not None and late:
             changes.append(marked(books.nodes.entries[slot], index, command.time_ms, _stop(books, slot, late, index)))
     return Result(index=index, changes=tuple(changes))
 
 
 def evict(books: Books, slot: int, index: int) -> list[str]:
-    """Stop what does not tolerate the node's NoExecute taints; returns the allocations."""
+    """Stop the attempts that do not tolerate the node's NoExecute taints, and return their allocation ids."""
     taints = _taints(books.nodes.entries[slot])
     if not taints:
         return []
     leaving = []
     for row in sorted(books.nodes.rows[slot]):
-        job = books.job_of(row)  # before rules 7, what it says now counted for all of it
-        spec = job.spec if books.rules < 7 else books.jobs.spec_of(job, books.attempts.version[row])
+        job = books.job_of(row)
+        spec = books.jobs.spec_of(job, books.attempts.version[row])
         if not all(is_tolerated(spec.tolerations, taint) for taint in taints):
             leaving.append(row)
     return _stop(books, slot, leaving, index)
 
 
 def _stop(books: Books, slot: int, rows: list[int], index: int) -> list[str]:
-    """Stop these attempts, for others to follow; returns the allocations of those that nobody had told to."""
+    """Stop attempts so that they are replaced. Return the allocation ids of those that were not stopping already."""
     entry = books.nodes.entries[slot]
     told = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]
     books.attempts.note_cause(rows, f"its node was tainted {', '.join(map(spelled, _taints(entry)))}")
@@ -60,13 +51,13 @@ def _stop(books: Books, slot: int, rows: list[int], index: int) -> list[str]:
     off = _is_off(entry)
     for row in rows:
         if off and not books.attempts.fence[row]:
-            books.attempts.fence[row] = 1  # it has ended with its machine
+            books.attempts.fence[row] = 1  # it ended when its machine was switched off
         books.reconsider(books.job_of(row), books.attempts.ordinal[row])
     return told
 
 
 def since(books: Books, old: Registration, new: Registration, time_ms: int) -> Registration:
-    """The new registration with the times since when its taints are there; `time_ms` is that of what changed them."""
+    """Return `new` with the time at which each NoExecute taint was added. New taints get `time_ms`."""
     before = {} if old.tainted_ms is UNSET else old.tainted_ms
     known = [spelled(taint) for taint in _taints(old)]
     came = {name: time_ms for name in map(spelled, _taints(new)) if name not in known and books.jobs.lingering}
@@ -75,13 +66,13 @@ def since(books: Books, old: Registration, new: Registration, time_ms: int) -> R
 
 
 def due(books: Books, now_ms: int, slots: Iterable[int]) -> tuple[Evict | None, float]:
-    """The command that is worth proposing at `now_ms` for these nodes, if any, and when the next one is (inf: never).
+    """Return the Evict command to propose for these nodes, if any, and when the next one is due (inf for never).
 
-    Both times are Unix milliseconds.
+    Times are Unix milliseconds.
     """
     late, next_ms = [], inf
     for slot in slots:
-        until_ms = min((ms for _, ms in _ends(books, slot)), default=inf)
+        until_ms = min((ms for _, ms in _eviction_deadlines(books, slot)), default=inf)
         if until_ms <= now_ms:
             late.append(books.nodes.names[slot])
         else:
@@ -90,18 +81,18 @@ def due(books: Books, now_ms: int, slots: Iterable[int]) -> tuple[Evict | None, 
 
 
 def leaves(books: Books, job: JobRecord, now_ms: int) -> str:
-    """Which nodes the job has to leave because of their taints, and when, in words; "" when there are none."""
+    """Describe the job's upcoming taint evictions, or return ""."""
     found = []
     for slot in books.nodes.evicting if job.number in books.jobs.lingering else ():
-        ends = [ms for row, ms in _ends(books, slot) if books.attempts.job[row] == job.number]
+        ends = [ms for row, ms in _eviction_deadlines(books, slot) if books.attempts.job[row] == job.number]
         if ends:
             left_s = max(0, min(ends) - now_ms) / 1000
             found.append(f"{len(ends)} on {books.nodes.names[slot]}, the first in {left_s:.0f} s")
-    return f"a taint is tolerated for a time, then they leave: {', '.join(found)}" if found else ""
+    return f"allocations will be evicted when tolerationSeconds runs out: {', '.join(found)}" if found else ""
 
 
 def marked(entry: Registration, index: int, time_ms: int, evicted: Sequence[str]) -> Change:
-    """The trace's event of what a node is marked with, and what has to leave it for that."""
+    """Return the trace event for a node's labels and taints and the evictions that they caused."""
     return "node", {
         "do": "marks",
         "index": index,
@@ -120,21 +111,21 @@ def _taints(entry: Registration) -> list[Taint]:
 
 
 def _is_off(entry: Registration) -> bool:
-    """Whether an operator says so of the lost node's machine."""
+    """Return whether the node is lost and an operator has tainted it as out of service."""
     return entry.lost_index > 0 and any(taint.key == OUT_OF_SERVICE for taint in _taints(entry))
 
 
-def _ends(books: Books, slot: int) -> Iterator[tuple[int, float]]:
-    """Attempts that have to leave for the node's taints, and by when (Unix milliseconds), the oldest first.
+def _eviction_deadlines(books: Books, slot: int) -> Iterator[tuple[int, float]]:
+    """Yield (row, deadline in Unix milliseconds) for the attempts that the node's taints will evict.
 
-    Each goes by the revision it is of, also where the job tolerates more, or less, by now.
+    Each attempt uses the tolerations of its own revision, even if the job has changed since.
     """
     entry, attempts = books.nodes.entries[slot], books.attempts
     came_ms = {} if entry.tainted_ms is UNSET else entry.tainted_ms
     taints = [(taint, came_ms.get(spelled(taint), 0)) for taint in _taints(entry)]
     off = _is_off(entry)
     for row in sorted(books.nodes.rows[slot]):
-        told = attempts.stop_index[row] and (attempts.fence[row] or not off)  # else it is yet to end with its machine
+        told = attempts.stop_index[row] and (attempts.fence[row] or not off)  # otherwise it still has to be fenced
         if told or attempts.job[row] not in books.jobs.lingering or books.job_of(row).quarantine:
             continue
         with books.jobs.guard(books.job_of(row), "checking its tolerations"):

@@ -1,10 +1,3 @@
-"""Remember where each job failed recently, so that placement can avoid broken nodes.
-
-A broken node ends its allocations at once and therefore always looks emptiest.  Scores cannot correct that, so
-failures rank nodes before any score does.  Records expire through the periodic ``Reserve`` command, which keeps
-placement independent of the local clock.
-"""
-
 from __future__ import annotations
 
 from collections import Counter
@@ -45,7 +38,12 @@ class NodeFailures(Struct, frozen=True, array_like=True):
 
 
 class Failures:
-    """Recent failures by job and node, and the nodes that they make suspect."""
+    """Recent failures by job and node, so that placement can avoid broken nodes.
+
+    A broken node ends its allocations at once and therefore always looks emptiest. Scores cannot correct that, so
+    failures rank nodes before any score does. Records expire through the periodic ``Reserve`` command, which keeps
+    placement independent of the local clock.
+    """
 
     def __init__(self, jobs: JobTable, attempts: AttemptTable) -> None:
         self._jobs = jobs
@@ -57,18 +55,18 @@ class Failures:
 
     def of(self, job: JobRecord) -> list[NodeFailures]:
         """Return the records of the job's current revision."""
-        return [each for each in self._rows.get(job.number, ()) if each.revision == job.shape_version]
+        return [each for each in self._rows.get(job.number, ()) if each.revision == job.revision_start]
 
     def record(self, job: JobRecord, row: int) -> None:
         """Count an attempt that just ended.  A success clears the job's failures on that node."""
         attempts = self._attempts
         failed = attempts.state(row) is AllocationState.FAILED
         clears = job.number in self._rows and attempts.state(row) is AllocationState.COMPLETE
-        if not (failed or clears) or attempts.version[row] < job.shape_version:
+        if not (failed or clears) or attempts.version[row] < job.revision_start:
             return
         slot, ended_ms = attempts.node[row], attempts.ended_ms[row]
         records = {each.slot: each for each in self.of(job)}
-        old = records.pop(slot, NodeFailures(slot, job.shape_version))
+        old = records.pop(slot, NodeFailures(slot, job.revision_start))
         if failed:
             ordinals = tuple(dict.fromkeys((*old.ordinals, attempts.ordinal[row])))[:SUSPECT_ALLOCATIONS]
             run_ms = max(old.longest_run_ms, ended_ms - (attempts.started_ms[row] or ended_ms))
@@ -93,7 +91,7 @@ class Failures:
         if job.number in self._rows:
             for slot in self.repeated(job):
                 found[slot] = found.get(slot, 0) + 2
-        while row != NONE and attempts.version[row] >= job.shape_version:
+        while row != NONE and attempts.version[row] >= job.revision_start:
             if attempts.state(row) is AllocationState.FAILED:
                 found[attempts.node[row]] = found.get(attempts.node[row], 0) + 4
             row = attempts.previous(row)
@@ -145,7 +143,7 @@ class Failures:
         works = (states == RUNNING_CODE) & (attempts.started_ms.gather(rows) <= started_by_ms)
         running_on = attempts.node.gather(rows)[works]
         works |= states == STATE_CODE[AllocationState.COMPLETE]
-        works &= attempts.version.gather(rows) >= job.shape_version
+        works &= attempts.version.gather(rows) >= job.revision_start
         if np.isin(attempts.node.gather(rows)[works], [each.slot for each in records]).all():
             return []
         return [each for each in records if each.slot not in running_on]

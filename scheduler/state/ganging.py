@@ -1,9 +1,7 @@
 """Keep gangs all-or-nothing, at placement and afterwards.
 
-`gang_fault` checks the placements of a gang together.  While one is checked, the earlier ones count for quota and
-affinity, and all on the same node count for capacity.  The check leaves the state unchanged.
-
-`next_action` and `apply_action` release the capacity of a gang that has lost a member and cannot replace it.
+`check_gang` checks the placements of a gang together. `next_gang_action` and `apply_gang_action` release the capacity
+of a gang that has lost a member and cannot replace it.
 """
 
 from __future__ import annotations
@@ -20,10 +18,9 @@ from scheduler.state import preempting
 from scheduler.state.allocations import IS_STOPPABLE, NONE
 from scheduler.state.books import Books
 from scheduler.state.jobs import JobRecord
+from scheduler.state.preempting import Fault
 from scheduler.state.results import Change
 
-Fault = tuple[str, str]
-"""(code, reason)."""
 Action = Literal["start-timer", "clear-timer", "requeue", "fail"]
 
 INCOMPLETE_MS_MIN: Final = 4_000
@@ -32,19 +29,21 @@ INCOMPLETE_MS_MAX: Final = 60_000
 """How long a gang stays incomplete while it waits for other work to finish."""
 
 
-def gang_fault(
+def check_gang(
     books: Books,
     job: JobRecord,
     members: Sequence[tuple[int, Placement]],
     fault: Callable[[int, Placement, int | None], Fault | None],
 ) -> Fault | None:
-    """Why these placements of a gang cannot all be made, None when they can.
+    """Check a gang's placements together. Return why they cannot all be made, or None.
+
+    While one member is checked, the earlier ones count for quota and affinity, and all on the same node for capacity.
 
     Args:
-        books: the state; the same afterwards.
-        job: the gang.
-        members: (ordinal, placement) of all of the plan that are of it.
-        fault: why one of them cannot be made as things are, so many others on its node; None: room is not asked for.
+        store: The state, which is left unchanged.
+        job: The gang.
+        members: (ordinal, placement) for each of its placements in the plan.
+        check: Checks one member, given the number of other members on its node. None skips the capacity check.
     """
     ordinals = dict.fromkeys(ordinal for ordinal, _ in members)
     if not len(ordinals) == len(members) == len(job.waiting):
@@ -53,8 +52,8 @@ def gang_fault(
         return "gang-incomplete", "a member is still stopping and has to be placed with the others"
     placements = [placement for _, placement in members]
     if any((placement.victims is None) != (placements[0].victims is None) for placement in placements):
-        return "gang-incomplete", "some of it would be placed, and others wait for room"
-    if (broken := preempting.budget_fault(books, *placements)) is not None:
+        return "gang-incomplete", "some members would be placed while others wait for preemption"
+    if (broken := preempting.check_budgets(books, *placements)) is not None:
         return broken
     together: dict[str, list[Placement]] = {}
     for placement in placements:
@@ -78,7 +77,7 @@ def gang_fault(
 
 
 def _clearing(placements: list[Placement]) -> Placement:
-    """The first of those on one node, as if it had the victims of all."""
+    """Return the first of a node's placements, with the victims of all of them."""
     if placements[0].victims is None:
         return placements[0]
     return replace(
@@ -87,7 +86,7 @@ def _clearing(placements: list[Placement]) -> Placement:
 
 
 def _count(books: Books, job: JobRecord, slot: int, sign: int) -> None:
-    """Let one of the gang count for its namespace and its neighbours, or no longer."""
+    """Count a member towards quota and affinity, or stop counting it if `sign` is -1."""
     books.jobs.crowd.add(job.id, slot, sign)
     books.namespaces.usage.take(job.namespace, job.takes, sign)
 

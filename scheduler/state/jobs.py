@@ -1,8 +1,4 @@
-"""The jobs: what was asked for, by which request, and the newest attempt of each allocation.
-
-Owns: job records, their remembered requests, and which jobs are finished.
-Must not know: nodes, or how commands are decided.
-"""
+"""The job table: specifications, revisions, request ids and the newest attempt of each allocation."""
 
 from __future__ import annotations
 
@@ -32,12 +28,12 @@ REQUESTS_KEPT: Final = 64
 JOBS_MAX: Final = 100_000
 ALLOCATIONS_MAX: Final = 1_000_000
 JOB_LABEL: Final = "skerry/job"
-"""A label that all workloads of a job have: its name."""
+"""The label that holds the job's name on all its workloads."""
 _NONE: Final = -1
 
 
 class Request(Struct, frozen=True, gc=False, array_like=True):
-    """A request id that was granted: digest of its body, and what it was answered."""
+    """An accepted request, kept for idempotent retries: the digest of its body and its result."""
 
     digest: bytes
     index: int
@@ -46,7 +42,7 @@ class Request(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Revision(Struct, frozen=True, gc=False, array_like=True):
-    """What a job was before: its versions from `version` to `last_version` differ in replicas and priority alone."""
+    """An earlier revision of a job. It covers the versions from `version` to `last_version`."""
 
     version: int
     last_version: int
@@ -57,20 +53,20 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Standing(Struct, frozen=True, gc=False, array_like=True):
-    """The present revision of a job, and its rollout."""
+    """The status of a job's current revision: its rollout, periodic runs and gang state."""
 
     time_ms: int = 0
-    """When it was submitted, Unix milliseconds."""
+    """When the revision was submitted, in Unix milliseconds."""
     origin: int = 0
-    """The version that a rollback by the cluster itself took it from; 0 = somebody submitted it."""
+    """The version that an automatic rollback replaced. 0 if a user submitted the revision."""
     rolls: bool = False
-    """Its rollout is under way."""
+    """Whether a rollout is in progress."""
     promoted: bool = False
-    """It may go on past its canaries."""
+    """Whether the rollout may continue past its canaries."""
     run_index: int = 0
-    """Log index at which the last run by its timetable began; 0 = none did."""
+    """The log index at which the last periodic run began, or 0."""
     run_ms: int = 0
-    """When that, or one that was left out since, was due."""
+    """When the last run was due, even if it was skipped."""
     cursor_ms: int = 0
     """The schedule has been handled up to this time."""
     recent_runs_ms: tuple[int, ...] = ()
@@ -84,11 +80,11 @@ class Standing(Struct, frozen=True, gc=False, array_like=True):
 
 
 class JobRow(Struct, frozen=True, gc=False, array_like=True):
-    """What is replicated of a job besides its attempts."""
+    """A job's replicated record, without its attempts."""
 
     spec: ResolvedJob
     version: int
-    shape_version: int
+    revision_start: int
     submitted_index: int
     stopped: bool
     requests: tuple[tuple[str, Request], ...]
@@ -100,26 +96,26 @@ _NOTHING: Final = Capacity(0, 0, 0)
 
 
 class JobRecord(Struct, eq=False, gc=False):
-    """One job: what its `JobRow` says, and what is derived from it and from its attempts.
+    """A job in memory: its `JobRow`, plus data derived from that row and from its attempts.
 
-    There may be a hundred thousand: the garbage collector passes them by.
+    There may be 100,000 of these, so Python's garbage collector does not track them.
     """
 
     number: int
     spec: ResolvedJob
     version: int = 0
-    shape_version: int = 0
-    """Version since which attempts are of the present shape (anything but the number of replicas)."""
+    revision_start: int = 0
+    """The first version whose attempts match the current specification (see `deployment.runtime_spec`)."""
     submitted_index: int = 0
     submitted_ms: int = 0
-    """When that was, Unix milliseconds.  For metrics alone: no snapshot has it, so it is 0 after one was read."""
+    """The submission time in Unix milliseconds, for metrics only. It is 0 after loading a snapshot."""
     standing: Standing = Standing()
     stopped: bool = False
     quarantine: str = ""
     """Why scheduling of the job is suspended; empty if it is not."""
     requests: dict[str, Request] = {}
     newest: Int64s = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
-    """Row of the newest attempt by ordinal, -1 = none; may be longer than `replicas`."""
+    """The row of the newest attempt by ordinal, or -1. May be longer than `replicas`."""
     live: int = 0
     per_node: Counts = field(default_factory=Counts)
     """Live attempts by node slot."""
@@ -131,16 +127,16 @@ class JobRecord(Struct, eq=False, gc=False):
     replicas: int = 0
     need: Capacity = _NOTHING
     takes: Amounts = {}
-    """What one allocation counts for in the namespace."""
+    """What one allocation is charged to the namespace."""
     ports: tuple[int, ...] = ()
-    """`engine.ports.key` of each."""
+    """Host ports, encoded by `port_key`."""
     fence: int = 0
-    """What `AttemptTable.fence` says of an attempt of it."""
+    """The value of `AttemptTable.fence` for new attempts."""
     takes_shown: dict[str, Any] = {}
     policy: RestartPolicy = RestartPolicy.ALWAYS
     newcomer: Newcomer = Newcomer("", {})
     group: Group = Group("", {}, {})
-    """Its live attempts, as rules between workloads see them; the counts are `per_node` itself."""
+    """The live attempts as affinity and spread rules see them. Its counts are `per_node` itself."""
 
     def __post_init__(self) -> None:
         workload = self.spec.workload
@@ -162,8 +158,8 @@ class JobRecord(Struct, eq=False, gc=False):
         self.group = Group(self.namespace, labels, self.per_node, spec.rules.neighbours)
 
     def put(self, spec: ResolvedJob) -> None:
-        """Take a new specification."""
-        if spec is not self.spec:  # as it is for a new job
+        """Replace the specification."""
+        if spec is not self.spec:  # a new job already has it
             self.spec = spec
             self._derive()
         missing = spec.replicas - len(self.newest)
@@ -173,8 +169,8 @@ class JobRecord(Struct, eq=False, gc=False):
 
     @property
     def awaits_its_time(self) -> bool:
-        """Whether it runs by the clock and has not been due since it was submitted."""
-        return self.spec.timetable != ONCE and self.standing.run_index < self.submitted_index
+        """Whether the job is periodic and has not been due since it was submitted."""
+        return self.spec.cron != ONCE and self.standing.run_index < self.submitted_index
 
     @property
     def gang_failed(self) -> bool:
@@ -182,32 +178,32 @@ class JobRecord(Struct, eq=False, gc=False):
         return self.standing.gang_failed_index > self.standing.run_index
 
     def is_present(self, version: int, epoch: int) -> bool:
-        """Whether an attempt of that version and epoch is of the present revision and run."""
-        return version >= self.shape_version and epoch > self.standing.run_index
+        """Return whether an attempt with this version and epoch belongs to the current revision and run."""
+        return version >= self.revision_start and epoch > self.standing.run_index
 
     @property
     def wants(self) -> Hashable:
-        """What it asks of a node by itself: jobs that want the same fit on the same ones."""
+        """A key that is equal for jobs that fit on the same nodes, apart from pod affinity and spread."""
         spec = self.spec
         marks = spec.pool, spec.node_selector, spec.tolerations, spec.rules.node_terms
         return tuple(self.takes.items()), self.ports, marks
 
     def allocation(self, ordinal: int) -> str:
-        """The id of one allocation."""
+        """Return the id of one allocation."""
         return allocation_id(self.namespace, self.name, ordinal)
 
     def newest_row(self, ordinal: int) -> int:
-        """Row of the newest attempt, or -1."""
+        """Return the row of the allocation's newest attempt, or -1."""
         return self.newest.item(ordinal) if 0 <= ordinal < len(self.newest) else _NONE
 
     def remember(self, request_id: str, request: Request) -> None:
-        """Keep a granted request id; the oldest beyond `REQUESTS_KEPT` are forgotten."""
+        """Record an accepted request. Only the newest `REQUESTS_KEPT` are kept."""
         self.requests[request_id] = request
         while len(self.requests) > REQUESTS_KEPT:
             del self.requests[next(iter(self.requests))]
 
     def count_on(self, slot: int, change: int) -> None:
-        """One live attempt more or less on a node."""
+        """Adjust the number of live attempts on a node."""
         self.live += change
         self.per_node.add(slot, change)
 
@@ -230,43 +226,43 @@ class _Guard(Struct, gc=False):
 
 
 class JobTable:
-    """All jobs by id, in order of their creation."""
+    """All jobs, in order of creation."""
 
     def __init__(self) -> None:
         self.rows: Objects[JobRow] = Objects(JobRow)
-        """By job number; what the records were saved as."""
+        """The replicated rows, by job number."""
         self.by_id: dict[str, JobRecord] = {}
         self.by_number: dict[int, JobRecord] = {}
         self.next_number = 1
         self.replicas_total = 0
         self.crowd = Crowd()
-        """All live attempts, as rules between workloads see them."""
+        """All live attempts, as affinity and spread rules see them."""
         self.ruled: dict[int, None] = {}
-        """Numbers of jobs with rules about other workloads."""
+        """Numbers of the jobs with pod affinity or spread rules."""
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
-        """By job number: what jobs were before, oldest first."""
+        """Earlier revisions by job number, oldest first."""
         self.quarantined: Objects[str] = Objects(str)
         """Reasons for quarantine, by job number."""
         self.gangs: dict[int, None] = {}
         """Numbers of the jobs that are gangs."""
         self.rolling: dict[int, None] = {}
-        """Numbers of jobs whose rollout is under way."""
+        """Numbers of the jobs with a rollout in progress."""
         self.timed: dict[int, int] = {}
-        """Jobs that run by the clock, the last changed last: number → `timed_stamp` then."""
+        """Periodic jobs, most recently changed last: number -> `periodic_stamp` at that change."""
         self.timed_stamp = 0
         self.guarded: dict[int, int] = {}
-        """Jobs with a disruption budget: number → how many have to stay available."""
+        """Jobs with a disruption budget: number -> allocations that must stay available."""
         self.lingering: dict[int, None] = {}
-        """Numbers of jobs that tolerate a taint for a time, or did in a revision that is kept: it may still run."""
+        """Numbers of the jobs with `tolerationSeconds` in any retained revision."""
         self.eased = 0
-        """How often such a budget, or a quota, may have come to allow more, or what runs to matter less or to end."""
+        """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
         self.waiting: dict[str, None] = {}
-        """Jobs of which something waits, longest first."""
+        """Jobs with pending allocations, longest pending first."""
         self.lines = Lines()
-        """Those that can be served, by priority."""
+        """Jobs with allocations that are ready to place."""
         self.usual = Usual()
         self.finished: dict[int, int] = {}
-        """Jobs of which nothing lives or waits: number → since when (Unix milliseconds), longest finished first."""
+        """Finished jobs: number -> finish time in Unix milliseconds, oldest first."""
 
     def __len__(self) -> int:
         return len(self.by_id)
@@ -275,11 +271,11 @@ class JobTable:
         return iter(self.by_id.values())
 
     def get(self, job: str) -> JobRecord | None:
-        """The job with this id."""
+        """Return the job with this id, if any."""
         return self.by_id.get(job)
 
     def create(self, spec: ResolvedJob) -> JobRecord:
-        """A new record, version 0 until the specification is put."""
+        """Add a record with version 0. The caller sets the version and saves it."""
         record = JobRecord(self.next_number, spec)
         self.next_number += 1
         self.by_id[record.id] = self.by_number[record.number] = record
@@ -302,11 +298,11 @@ class JobTable:
         self._note(record)
 
     def save(self, record: JobRecord) -> None:
-        """Write down what was changed of a record; to be called whenever one of `JobRow`'s fields was."""
+        """Write a record to its replicated row. Call this after changing any field of `JobRow`."""
         self.rows[record.number] = JobRow(
             record.spec,
             record.version,
-            record.shape_version,
+            record.revision_start,
             record.submitted_index,
             record.stopped,
             tuple(record.requests.items()),
@@ -315,7 +311,7 @@ class JobTable:
         self._note(record)
 
     def _note(self, record: JobRecord) -> None:
-        """Keep the sets of jobs that need another look true."""
+        """Update the derived indexes for a job."""
         self.crowd.put(record.id, record.group)
         self.usual.put(record.number, record.spec)
         if record.spec.gang:
@@ -327,7 +323,7 @@ class JobTable:
         else:
             self.rolling.pop(record.number, None)
         self.timed.pop(record.number, None)
-        if record.spec.timetable != ONCE and not record.stopped and not record.quarantine:
+        if record.spec.cron != ONCE and not record.stopped and not record.quarantine:
             self.timed_stamp += 1
             self.timed[record.number] = self.timed_stamp
         if record.number in self.guarded or record.spec.available_min:
@@ -346,7 +342,7 @@ class JobTable:
             self.ruled.pop(record.number, None)
 
     def note_waiting(self, record: JobRecord) -> None:
-        """Keep `waiting` true after a change of the record's queues."""
+        """Update `pending` and `queue` after the record's pending allocations changed."""
         if len(record.waiting):
             self.waiting.setdefault(record.id)
         else:
@@ -354,13 +350,13 @@ class JobTable:
         self.lines.note(record.id, record.spec.priority, record.waiting)
 
     def line_up(self, jobs: Iterable[str]) -> None:
-        """Let jobs that left their line stand in it again, if something of them still waits."""
+        """Put blocked jobs back in the queue, if they still have pending allocations."""
         for job in jobs:
             if (record := self.by_id.get(job)) is not None:
                 self.note_waiting(record)
 
     def promote(self, now_ms: int) -> None:
-        """Make ready whatever has backed off long enough."""
+        """Make the allocations whose back-off has ended ready."""
 
         def again(job: str) -> None:
             record = self.by_id[job]
@@ -370,7 +366,7 @@ class JobTable:
         self.lines.promote(now_ms, again)
 
     def remove(self, record: JobRecord) -> None:
-        """Forget a job of which nothing lives."""
+        """Remove a job that has no live attempts."""
         assert record.live == 0, "a job with live attempts is never forgotten"
         del self.by_id[record.id]
         del self.by_number[record.number]
@@ -390,15 +386,15 @@ class JobTable:
         self.revisions.discard(record.number)
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
-        """What the job was at a version that is kept; an attempt of it is live, or it is among the newest."""
-        if version >= record.shape_version:
+        """Return the job's specification at a retained version."""
+        if version >= record.revision_start:
             return record.spec
         return next(r.spec for r in self.revisions[record.number] if r.version <= version <= r.last_version)
 
     def read_back(self, number: int, row: JobRow) -> JobRecord:
-        """The record of a row that was loaded; its attempts are still to be counted."""
+        """Rebuild a record from a loaded row. Its attempts are counted later."""
         record = JobRecord(number, row.spec)
-        record.version, record.shape_version = row.version, row.shape_version
+        record.version, record.revision_start = row.version, row.revision_start
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
         record.quarantine = self.quarantined.get(number, "")
         record.requests, record.standing = dict(row.requests), row.standing
@@ -408,7 +404,7 @@ class JobTable:
         return record
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         counters: Value[tuple[int, tuple[tuple[int, int], ...]]] = Value(
             tuple[int, tuple[tuple[int, int], ...]],
             lambda: (self.next_number, tuple(self.finished.items())),
@@ -427,10 +423,10 @@ class JobTable:
 
 
 def taken_shown(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:
-    """What one allocation has of its node but for GPUs, as the trace tells it."""
+    """Return the trace fields for an allocation's resources, without GPUs."""
     return {"requests": shown(need), "ports": [port_shown(port) for port in ports]}
 
 
 def is_index(text: str) -> bool:
-    """Whether this is how an allocation id ends: a number as it is written."""
+    """Return whether `text` is a canonical ordinal, as at the end of an allocation id."""
     return text.isdigit() and text.isascii() and len(text) <= 9 and (text[0] != "0" or text == "0")

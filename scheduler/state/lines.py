@@ -1,11 +1,6 @@
-"""Which jobs have something to place, and whose turn it is.
+"""The scheduling queue: the pending allocations of each job, and the order in which jobs take turns.
 
-Owns: a line of jobs for each priority and namespace, and when those that only back off come back to theirs.
-Must not know: which allocations of a job wait (`scheduler.state.waiting`), what time it is except when told, or which
-namespace is served next (`scheduler.engine.shares`).
-
-Whoever drafts sends a job that had its turn to the end of its line, so all of a line are served however little is
-placed at a time.  The order is volatile: each replica has its own, and none matters to what is committed.
+Both are derived from the replicated state. The order is local to each replica and does not affect apply.
 """
 
 from __future__ import annotations
@@ -18,18 +13,18 @@ from scheduler.state.waiting import Waiting
 
 
 class Lines:
-    """Jobs by priority, next one first."""
+    """A round-robin queue of jobs for each priority and namespace, and a timer heap for back-offs."""
 
     def __init__(self) -> None:
         self._lines: dict[int, dict[str, OrderedDict[str, None]]] = {}
         """By priority and namespace."""
         self._priority: dict[str, int] = {}
-        """Of each job that stands in a line."""
+        """The priority of each queued job."""
         self._due: dict[str, int] = {}
         self._heap: list[tuple[int, str]] = []
 
     def note(self, job: str, priority: int, waiting: Waiting) -> None:
-        """Put a job where it belongs; to be called whenever its queues or its priority changed."""
+        """Queue or dequeue a job. Call this whenever its pending allocations or its priority change."""
         standing = self._priority.get(job)
         ready = waiting.ready_count() > 0
         if standing is not None and (not ready or standing != priority):
@@ -46,11 +41,11 @@ class Lines:
             heapq.heappush(self._heap, (due_ms, job))
 
     def __len__(self) -> int:
-        """How many jobs stand in a line."""
+        """Return the number of queued jobs."""
         return len(self._priority)
 
     def leave(self, job: str) -> None:
-        """A job stands in no line until it is noted again."""
+        """Dequeue a job until its next `update`."""
         priority = self._priority.pop(job, None)
         if priority is None:
             return
@@ -62,36 +57,36 @@ class Lines:
             del self._lines[priority]
 
     def next_due_ms(self) -> int | None:
-        """When the earliest back-off ends, Unix milliseconds; None when nothing backs off."""
+        """Return when the earliest back-off ends, in Unix milliseconds, or None."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
     def promote(self, now_ms: int, note: Callable[[str], None]) -> None:
-        """Have `note` called for each job of which a back-off has ended."""
+        """Call `on_due` for each job with a back-off that has ended."""
         while (due_ms := self.next_due_ms()) is not None and due_ms <= now_ms:
             _, job = heapq.heappop(self._heap)
             del self._due[job]
             note(job)
 
     def __iter__(self) -> Iterator[str]:
-        """All jobs, of each namespace the next one first."""
+        """Iterate over all queued jobs, in queue order within each namespace."""
         return (job for lines in self._lines.values() for line in lines.values() for job in line)
 
     def priorities(self) -> list[int]:
-        """Those of waiting jobs, highest first."""
+        """Return the priorities of the queued jobs, highest first."""
         return sorted(self._lines, reverse=True)
 
     def of(self, priority: int) -> list[str]:
-        """The jobs of a priority, next one of its namespace first."""
+        """Return the jobs of one priority, in queue order within each namespace."""
         return [job for line in self._lines.get(priority, {}).values() for job in line]
 
     def counts(self, priority: int) -> dict[str, int]:
-        """How many jobs of each namespace stand in line."""
+        """Return the number of queued jobs of one priority, by namespace."""
         return {namespace: len(line) for namespace, line in self._lines.get(priority, {}).items()}
 
     def take_turn(self, priority: int, namespace: str) -> str | None:
-        """The next job of a line, which goes to its end; None once all have left."""
+        """Return the next job of a queue and move it to the back. Return None if the queue is empty."""
         line = self._lines.get(priority, {}).get(namespace)
         if line is None:
             return None
@@ -101,5 +96,5 @@ class Lines:
 
 
 def namespace_of(job: str) -> str:
-    """That of a job id."""
+    """Return the namespace of a job id."""
     return job.partition("/")[0]

@@ -1,9 +1,3 @@
-"""Attempts and allocations as plain data.
-
-Owns: their shape (keys of DESIGN.md §13), and listing a job of any size without holding the event loop.
-Must not know: HTTP.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
@@ -19,18 +13,18 @@ from scheduler.state.columns import Int64s
 from scheduler.state.jobs import JobRecord
 
 PART: Final = 128
-"""Allocations encoded at a time: a fraction of a millisecond."""
+"""Allocations encoded at a time. One batch takes a fraction of a millisecond."""
 
 
 class Listing:
-    """The allocations of one job at one moment: wanted ones, and surplus ones that still have an attempt.
+    """The allocations of one job at one moment, including surplus ones that still have an attempt.
 
-    To be read at once, or after `hold` at any time and in any thread.
+    Read it at once, or call `freeze` to read it later or in another thread.
     """
 
     def __init__(self, books: Books, job: JobRecord) -> None:
         self._attempts = books.attempts
-        self._names: Sequence[str] = books.nodes.names  # only ever grows
+        self._names: Sequence[str] = books.nodes.names  # append-only
         self._job = (job.namespace, job.name)
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.replicas))
         self._ordinals, self._rows = kept, job.newest[kept]
@@ -40,14 +34,14 @@ class Listing:
         self._waiting = waiting[kept]
 
     def hold(self) -> None:
-        """Keep the attempts as they are now."""
+        """Take a snapshot of the attempts."""
         self._attempts = self._attempts.snapshot()
 
     def __len__(self) -> int:
         return len(self._ordinals)
 
     def part(self, first: int, end: int) -> list[dict[str, Any]]:
-        """Allocations in ``[first, end)`` of the listing, by ordinal."""
+        """Return the entries in ``[first, end)``, in order of their ordinals."""
         rows = self._rows[first:end]
         shown = iter(attempts_shown(self._attempts, self._names, self._job, rows[rows != NONE]))
         found = []
@@ -61,11 +55,11 @@ class Listing:
         return found
 
     def all(self) -> list[dict[str, Any]]:
-        """All of them."""
+        """Return all entries."""
         return self.part(0, len(self))
 
     def json(self) -> bytes:
-        """All of them as a JSON array, made a part at a time."""
+        """Return all entries as a JSON array, encoded in batches."""
         return b"[" + b",".join(self._encoded()) + b"]"
 
     def _encoded(self) -> Iterator[bytes]:
@@ -82,7 +76,7 @@ class Listing:
 def attempts_shown(
     attempts: AttemptTable, names: Sequence[str], job: tuple[str, str], rows: Int64s
 ) -> list[dict[str, Any]]:
-    """Attempts of one job (namespace, name), in the order of `rows`; `names` are the nodes'."""
+    """Describe attempts of the job (namespace, name), in the order of `rows`. `names` are the node names."""
     columns = (attempts.ordinal, attempts.node, attempts.epoch, attempts.attempt, attempts.pid)
     values = zip(
         rows.tolist(), attempts.states(rows).tolist(), *(c.gather(rows).tolist() for c in columns), strict=True
@@ -101,7 +95,7 @@ def attempts_shown(
 
 
 def allocation(books: Books, allocation: str) -> dict[str, Any] | None:
-    """One allocation by id, or None."""
+    """Describe one allocation, or return None if it does not exist."""
     job, ordinal = books.locate(allocation)
     if job is None or (ordinal >= job.replicas and job.newest_row(ordinal) == NONE):
         return None

@@ -1,12 +1,3 @@
-"""Locks: each is held by one client session at most, and passed on in the order of asking.
-
-Owns: who holds and who waits, and the fencing token of a grant.
-Must not know: when a session has run out, or how its holder counts its own deadline.
-
-The token of a grant is the log index of the command that gave it, so it rises from holder to holder of a lock without
-anything being remembered of a free one; with the cluster's generation before it, it also rises over restores.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Collection
@@ -22,38 +13,38 @@ from scheduler.state.results import Change, LockResult
 
 LOCKS_MAX: Final = 100_000
 WAITING_MAX: Final = 1_024
-"""Sessions in line for one lock."""
+"""The most sessions that may wait for one lock."""
 SESSION_LOCKS_MAX: Final = 1_024
-"""Locks that one session holds or waits for."""
+"""The most locks that one session may hold or wait for."""
 
 
 class LockRow(Struct, frozen=True, array_like=True):
-    """A lock that somebody holds; nothing is kept of a free one."""
+    """A held lock. Free locks have no row."""
 
     lock: str
     session: str
     token: int
     since_ms: int
     waiting: tuple[str, ...] = ()
-    """Sessions in line, longest waiting first."""
+    """The waiting sessions, in request order."""
 
 
 class LockTable:
-    """The locks that are held."""
+    """The held locks."""
 
     def __init__(self) -> None:
         self.named: Named[LockRow] = Named(LockRow, lambda row: row.lock)
         self.of_session: dict[str, dict[str, None]] = {}
-        """Locks that a session holds or waits for."""
+        """Session -> the locks that it holds or waits for."""
         self.moved_index = 0
-        """Of the last entry by which somebody got, gave back or left a lock; for those who wait, not replicated."""
+        """The log index of the last grant, release or withdrawal. Used to wake waiters, and not replicated."""
 
     def get(self, lock: str) -> LockRow | None:
-        """Who holds the lock, and who waits."""
+        """Return the lock's holder and waiters, or None if it is free."""
         return self.named.get(lock)
 
     def grant(self, row: LockRow, session: str, index: int, time_ms: int, waiting: tuple[str, ...]) -> Change:
-        """Give a lock that is free now; `row` is what it was."""
+        """Grant a lock that has just become free. `row` is its previous state."""
         assert row.token < index, "tokens of a lock rise"
         self.named.put(LockRow(row.lock, session, index, time_ms, waiting))
         self.of_session.setdefault(session, {})[row.lock] = None
@@ -61,7 +52,7 @@ class LockTable:
         return _change("grant", row.lock, session, index, index)
 
     def pass_on(self, row: LockRow, index: int, why: str, time_ms: int) -> list[Change]:
-        """The holder is done with it: the first in line has it now."""
+        """Release a lock and grant it to the first waiter."""
         self._forget(row.session, row.lock)
         self.moved_index = index
         changes = [_change(why, row.lock, row.session, row.token, index)]
@@ -72,7 +63,7 @@ class LockTable:
         return changes
 
     def leave(self, row: LockRow, gone: Collection[str], index: int) -> LockRow:
-        """These sessions stand in line no more; returns what is left."""
+        """Remove these sessions from the lock's waiters, and return the new row."""
         leaving = [session for session in row.waiting if session in gone]
         if not leaving:
             return row
@@ -84,9 +75,9 @@ class LockTable:
         return row
 
     def end(self, gone: dict[str, None], index: int, why: str, time_ms: int) -> list[Change]:
-        """These sessions are over.
+        """Release the locks of ended sessions.
 
-        None of them may be in line when a lock is passed on: it is granted once an entry, or its token would not rise.
+        The sessions stop waiting first. A lock may be granted only once per log entry, or its token would not increase.
         """
         touched = dict.fromkeys(lock for session in gone for lock in self.of_session.get(session, ()))
         changes: list[Change] = []
@@ -97,7 +88,7 @@ class LockTable:
         return changes
 
     def read_back(self, index: int) -> None:
-        """Derive what was not loaded from a state frozen at `index`."""
+        """Rebuild the derived indexes after loading a snapshot taken at `index`."""
         self.named.read_back()
         self.moved_index = index
         for _, row in self.named.rows.items():
@@ -105,7 +96,7 @@ class LockTable:
                 self.of_session.setdefault(session, {})[row.lock] = None
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         return {"locks/rows": self.named.rows}
 
     def _forget(self, session: str, lock: str) -> None:
@@ -116,13 +107,13 @@ class LockTable:
 
 
 def acquire(locks: LockTable, index: int, session: str, command: AcquireLock) -> LockResult:
-    """Take the lock, or a place in line; the caller has checked that the session is open."""
+    """Take the lock or start waiting for it. The caller has checked that the session is open."""
     lock, row = command.lock, locks.get(command.lock)
     asked = locks.of_session.get(session, {})
     if lock in asked:
         return _refused(
             index, lock, "lock-asked-already", f"the session holds {lock}, or waits for it",
-            "a lock excludes sessions: open another one for another part of your program",
+            "locks are not reentrant: use a separate session for each part of your program",
         )  # fmt: skip
     if len(asked) >= SESSION_LOCKS_MAX:
         return _refused(
@@ -135,10 +126,10 @@ def acquire(locks: LockTable, index: int, session: str, command: AcquireLock) ->
         return LockResult(index=index, lock=lock, outcome="held", token=index, changes=(change,))
     if not command.waits:
         return _refused(
-            index, lock, "lock-held", f"{lock} is held by the session {row.session}", "wait for it, or ask again later"
+            index, lock, "lock-held", f"{lock} is held by the session {row.session}", "wait for it, or retry later"
         )
     if len(row.waiting) >= WAITING_MAX:
-        return _refused(index, lock, "too-many-waiting", f"{WAITING_MAX} sessions wait for {lock}", "ask again later")
+        return _refused(index, lock, "too-many-waiting", f"{WAITING_MAX} sessions wait for {lock}", "retry later")
     locks.named.put(replace(row, waiting=(*row.waiting, session)))
     locks.of_session.setdefault(session, {})[lock] = None
     change = _change("wait", lock, session, 0, index)
@@ -146,7 +137,7 @@ def acquire(locks: LockTable, index: int, session: str, command: AcquireLock) ->
 
 
 def release(locks: LockTable, index: int, session: str, command: ReleaseLock) -> LockResult:
-    """Give the lock back, or leave the line: nobody but its holder frees a lock."""
+    """Release the lock if the session holds it, or stop waiting for it."""
     lock, row = command.lock, locks.get(command.lock)
     if row is not None and row.session == session:
         changes = locks.pass_on(row, index, "release", command.time_ms)
@@ -155,7 +146,11 @@ def release(locks: LockTable, index: int, session: str, command: ReleaseLock) ->
         locks.leave(row, (session,), index)
         return LockResult(index=index, lock=lock, outcome="left", changes=(_change("leave", lock, session, 0, index),))
     return _refused(
-        index, lock, "lock-not-held", f"the session {session} does not hold {lock}", "it was released, or has run out"
+        index,
+        lock,
+        "lock-not-held",
+        f"the session {session} does not hold {lock}",
+        "the lock was released or has expired",
     )
 
 

@@ -1,14 +1,3 @@
-"""Applying NodesLost and NodeSettled, and what a node's return means.
-
-Owns: what becomes of the attempts on a lost node, and who may take a node's id.
-Must not know: leases, clocks, sessions: that time has run out is the proposer's word (`scheduler.leases`).
-
-A lost node keeps its slot and all its bookings; its attempts are *unknown*.  Those that end by
-themselves when a lease runs out (`on_disconnect: stop`) wait to be placed elsewhere; `keep` ones wait
-for their node or an operator.  A node comes back by registering; its attempts are then settled one by
-one, by its own reports, and none is replaced any more: from that moment it may start them again.
-"""
-
 from __future__ import annotations
 
 from msgspec.structs import replace
@@ -24,7 +13,7 @@ from scheduler.state.results import Change, LossResult, NodeResult
 
 
 def lose(books: Books, index: int, command: NodesLost) -> LossResult:
-    """Declare nodes lost; each is refused by itself if it registered anew meanwhile."""
+    """Apply NodesLost. A node that has registered again in the meantime is rejected individually."""
     lost: list[str] = []
     refused: list[tuple[str, str]] = []
     changes: list[Change] = []
@@ -40,7 +29,7 @@ def lose(books: Books, index: int, command: NodesLost) -> LossResult:
 
 
 def settle(books: Books, index: int, command: NodeSettled) -> NodeResult:
-    """The former incarnation's lease is over."""
+    """Apply NodeSettled: the previous incarnation's lease has expired, so the node may get work."""
     entry = books.nodes.entry(command.node)
     if entry is None or entry.registered_index != command.registered_index or entry.settled:
         code = "no-such-node" if entry is None else "node-changed"
@@ -53,10 +42,10 @@ def settle(books: Books, index: int, command: NodeSettled) -> NodeResult:
 
 
 def in_use(books: Books, index: int, old: Registration, command: RegisterNode) -> NodeResult | None:
-    """Refuse who would take the place of a node that may still be alive, until that one is lost.
+    """Reject a registration whose node id may still be in use, until the old node is declared lost.
 
-    Another directory is another machine for all we know, and so is another boot: with `stop`
-    workloads on the node, nothing shows that the old one does not run them until its lease is over.
+    A different data directory may be a different machine. So may a different boot id, which matters if the node has
+    fenced workloads: they could run until the old lease expires.
     """
     if old.lost_index:
         return None
@@ -76,15 +65,15 @@ def in_use(books: Books, index: int, old: Registration, command: RegisterNode) -
 
 
 def came_back(old: Registration, command: RegisterNode) -> bool:
-    """Whether a lost node is back with the same sandboxer on the same boot."""
+    """Return whether a lost node has returned with the same sandboxer and boot id."""
     same = (command.incarnation, command.boot_id) == (old.incarnation, old.boot_id)
     return same and old.lost_index > 0
 
 
 def is_settled(books: Books, slot: int, old: Registration, outcome: str) -> bool:
-    """Whether no lease of the incarnation before can matter any more.
+    """Return whether the previous incarnation's lease no longer matters.
 
-    It cannot when the node was lost meanwhile, or holds nothing that depends on a lease.
+    That is the case if the node was declared lost or has no workload that depends on a lease.
     """
     if outcome == "replaced" and not old.lost_index:
         return stop_grace_s(books, slot) is None
@@ -92,7 +81,7 @@ def is_settled(books: Books, slot: int, old: Registration, outcome: str) -> bool
 
 
 def welcome(books: Books, slot: int) -> None:
-    """A node that was lost is registered again: it has to tell of every attempt anew."""
+    """Reset the attempts of a returned node, which must report each of them again."""
     attempts = books.attempts
     for row in sorted(books.nodes.rows[slot]):
         attempts.sequence[row] = NONE
@@ -102,7 +91,7 @@ def welcome(books: Books, slot: int) -> None:
 
 
 def unsure(books: Books, slot: int) -> tuple[tuple[str, int], ...]:
-    """(allocation, epoch) of unknown attempts on the node."""
+    """Return (allocation, epoch) for the node's unknown attempts."""
     attempts = books.attempts
     return tuple(
         (books.allocation_of(row), attempts.epoch[row])
@@ -112,7 +101,7 @@ def unsure(books: Books, slot: int) -> tuple[tuple[str, int], ...]:
 
 
 def stop_grace_s(books: Books, slot: int) -> int | None:
-    """The largest stop grace of the node's live `stop` workloads, None without any."""
+    """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""
     fences = [books.attempts.fence[row] for row in books.nodes.rows[slot]]
     largest = max(fences, default=0)
     return largest - 1 if largest else None
@@ -138,7 +127,7 @@ def _lose(books: Books, entry: Registration, index: int, by: str, silent_ms: int
         after = next_state(attempts.state(row), Happening.NODE_LOST)
         assert after is not None, "only live attempts are on a node"
         attempts.set_state(row, after)
-        attempts.sequence[row] = NONE  # nobody needs it, but replicas of a program before would differ without it
+        attempts.sequence[row] = NONE  # not needed, but the value is part of the state digest
         attempts.lost_index[row] = index
         books.reconsider(books.job_of(row), attempts.ordinal[row])
     return "node", {

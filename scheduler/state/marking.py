@@ -1,14 +1,13 @@
-"""Applying SetNodeLabels and SetNodeTaints.
+"""Apply SetNodeLabels, SetNodeTaints and Evict.
 
-One taint is an operator's word that a lost node's machine is off (`OUT_OF_SERVICE`, as in Kubernetes): what waited for
-the node is placed elsewhere, and stopped should the node come back all the same.
+Labels and taints come from the agent's registration or from an operator. The operator's survive registrations and take
+precedence. Any change raises the node's generation, so older plans are rejected.
 
-Owns: an operator's own labels and taints of a node.
-Must not know: placement.
+As in Kubernetes, a NoExecute taint evicts the allocations that do not tolerate it. `tolerationSeconds` counts from the
+committed time of the taint or of the placement, whichever is later, so it survives a leader change.
 
-A node's marks have two sources.  The agent's own come with its registration and change only with
-that; an operator's stay over registrations and win over the agent's of the same key.  Either kind
-changes the node's generation, so plans made before are refused.
+The `OUT_OF_SERVICE` taint declares that a lost node's machine is off. Its allocations are replaced, and stopped if the
+node returns anyway.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from scheduler.state.results import NodeResult
 
 
 def set_labels(books: Books, index: int, command: SetNodeLabels) -> NodeResult:
-    """Give labels, or take given ones back."""
+    """Add or remove an operator's labels."""
     entry = books.nodes.entry(command.node)
     if entry is None:
         return no_such_node(index, command.node)
@@ -48,7 +47,7 @@ def set_labels(books: Books, index: int, command: SetNodeLabels) -> NodeResult:
 
 
 def set_taints(books: Books, index: int, command: SetNodeTaints) -> NodeResult:
-    """Taint, or take given taints back; what does not tolerate a NoExecute taint is stopped."""
+    """Add or remove an operator's taints, and evict the allocations that do not tolerate a NoExecute taint."""
     entry = books.nodes.entry(command.node)
     if entry is None:
         return no_such_node(index, command.node)
@@ -62,11 +61,11 @@ def set_taints(books: Books, index: int, command: SetNodeTaints) -> NodeResult:
             del given[name]
     off = [taint for taint in command.put if taint.key == OUT_OF_SERVICE]
     if any(taint.effect is not TaintEffect.NO_EXECUTE for taint in off):
-        return _refused(index, command.node, f"{OUT_OF_SERVICE} moves nothing with that effect", "NoExecute")
+        return _refused(index, command.node, f"{OUT_OF_SERVICE} evicts nothing with that effect", "NoExecute")
     if off and not entry.lost_index:
         return NodeResult(
             index=index, node=entry.node, code="node-not-lost", message=f"{entry.node} is not lost, and may run work",
-            hint=f"switch its machine off first; to empty a node that answers: skerry node drain {entry.node}",
+            hint=f"switch its machine off first; to empty a reachable node: skerry node drain {entry.node}",
         )  # fmt: skip
     given.update({(taint.key, taint.effect.value): taint for taint in command.put})
     if len(given) > TAINTS_MAX:
@@ -93,7 +92,7 @@ def _matches(name: tuple[str, str], key: str, effect: str) -> bool:
 
 
 def no_such_node(index: int, node: str) -> NodeResult:
-    """Nobody of that name is registered."""
+    """Return the error result for an unregistered node."""
     return NodeResult(
         index=index, node=node, code="no-such-node", message=f"there is no node {node}", hint="see `skerry node ls`"
     )

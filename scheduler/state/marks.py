@@ -1,9 +1,3 @@
-"""Who is marked how: labels and taints, from the mark to the nodes.
-
-Owns: the two indexes.  Must not know: what a mark means to placement (`scheduler.engine.marks`).
-Derived from registrations; an index by mark answers a selector without looking at every node.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
@@ -18,31 +12,31 @@ class Marked(Protocol):
     """A node with its labels and taints."""
 
     def all_labels(self) -> dict[str, str]:
-        """Labels that selectors see."""
+        """Return the labels that selectors see."""
         ...
 
     def all_taints(self) -> tuple[Taint, ...]:
-        """Taints that placement sees."""
+        """Return the taints that placement sees."""
         ...
 
 
 class Marks:
-    """Both indexes.  Slots are kept as dictionaries without values, in the order in which they came."""
+    """Inverted indexes from labels and taints to node slots, derived from the registrations."""
 
     def __init__(self) -> None:
         self.labels: dict[tuple[str, str], dict[int, None]] = {}
         """(key, value) → slots."""
         self.taints: dict[Taint, dict[int, None]] = {}
         self.changes = 0
-        """How often anything has changed."""
+        """Counts changes."""
         self._of: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
 
     def put(self, slot: int, node: Marked) -> None:
-        """Replace what is known of the node of `slot`."""
+        """Replace the labels and taints of a node."""
         self._put(slot, tuple(node.all_labels().items()), node.all_taints())
 
     def drop(self, slot: int) -> None:
-        """There is no such node any more."""
+        """Remove a node."""
         self._put(slot, (), ())
 
     def _put(self, slot: int, labels: tuple[tuple[str, str], ...], taints: tuple[Taint, ...]) -> None:

@@ -1,14 +1,14 @@
-"""Applying RegisterNode, SetNodeState and RemoveNode.
+"""Apply node commands: register, cordon, drain, declare lost, settle and remove.
 
-Owns: what a new incarnation, a reboot or other capacity means for a node's attempts.
-Must not know: sessions, or whether a node is reachable.
+When a known node registers again:
 
-  same boot, same incarnation, same attributes   nothing changes, plans stay valid;
-  same boot, new incarnation                     the sandboxer was replaced: attempts stay until its
-                                                 agent reports each one, sequences start anew;
-  new boot                                       nothing of the old boot can run: its attempts are lost
-                                                 and their capacity is free, its stop records are moot;
-  lost, or from another directory                see `scheduler.state.losses`.
+- Same boot id, incarnation and attributes: nothing changes, and plans stay valid.
+- Same boot id, new incarnation: the sandboxer was replaced. Attempts stay until the agent reports each of them.
+- New boot id: all attempts are lost and their capacity is freed.
+
+A lost node keeps its slot and its allocated capacity, and its attempts become unknown. Their `on_disconnect` policy
+decides whether they are replaced. Replacement stops once the node registers again, because it may restart them. The
+leader decides when a lease has expired; nothing here reads a clock.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from scheduler.state.results import Change, NodeResult
 
 
 def register(books: Books, index: int, command: RegisterNode) -> NodeResult:
-    """A node (re)joined."""
+    """Apply RegisterNode for a new or known node."""
     nodes = books.nodes
     old = nodes.entry(command.node)
     if old is None:
@@ -99,7 +99,7 @@ def set_state(books: Books, index: int, command: SetNodeState) -> NodeResult:
 
 
 def remove(books: Books, index: int, command: RemoveNode) -> NodeResult:
-    """A lost node never comes back: what waits for it is placed elsewhere."""
+    """Remove a lost node for good, so that its allocations are placed elsewhere."""
     slot = books.nodes.slot_of.get(command.node)
     if slot is None:
         return no_such_node(index, command.node)
@@ -107,7 +107,7 @@ def remove(books: Books, index: int, command: RemoveNode) -> NodeResult:
         return NodeResult(
             index=index, node=command.node, code="node-not-lost",
             message=f"{command.node} is not lost, and may run work",
-            hint="stop its agent, and what it runs, first; it counts as lost some seconds later",
+            hint="stop its agent and its workloads first; it is declared lost a few seconds later",
         )  # fmt: skip
     changes = _lose_all(books, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
     entry = books.nodes.remove(slot, index)
@@ -144,7 +144,7 @@ def _too_many_names(books: Books, index: int, command: RegisterNode) -> NodeResu
         node=command.node,
         code="too-many-resources",
         message=f"with those of {command.node} there would be more than {NAMES_MAX} named resources",
-        hint="give what is alike one name on all nodes (agent.resources), and tell kinds apart by labels",
+        hint="use one name per kind of resource on all nodes (agent.resources), and labels for variants",
     )
 
 
@@ -179,7 +179,7 @@ def _registration(command: RegisterNode, state: NodeState, generation: int, inde
 
 
 def _lose_all(books: Books, slot: int, index: int, time_ms: int, how: Exit = LOST_EXIT) -> list[Change]:
-    rows = sorted(books.nodes.rows[slot])  # the order decides which rows are used next: the same after a restart
+    rows = sorted(books.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
     changes = [books.end(row, how, index=index, time_ms=time_ms) for row in rows]
     assert not books.nodes.rows[slot], "nothing is left there"
     books.nodes.stops.clear(slot)

@@ -1,8 +1,3 @@
-"""The allocations that were moved lately, to make room for a GPU request.
-
-Owns: their record, and which one is on its way.  Must not know: who may move, or where (`scheduler.state.moving`).
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -15,11 +10,11 @@ from scheduler.state.jobs import JobRecord, JobTable
 from scheduler.state.paged import Objects, Section
 
 WINDOW_MS: Final = 3_600_000
-"""How long a move counts against the limits."""
+"""How long a migration counts against the rate limit."""
 
 
 class Moved(Struct, frozen=True, array_like=True):
-    """One move, of the attempt of `epoch`, between two node slots."""
+    """The migration of the attempt with this `epoch` between two node slots."""
 
     job: int
     ordinal: int
@@ -27,12 +22,12 @@ class Moved(Struct, frozen=True, array_like=True):
     source: int
     target: int
     helped: str
-    """The allocation that gets its room."""
+    """The pending allocation that gets the freed capacity."""
     time_ms: int
 
 
 class Moves:
-    """The last move, and those of the hour before it."""
+    """The last GPU defragmentation move, and those in the hour before it."""
 
     def __init__(self, jobs: JobTable, attempts: AttemptTable) -> None:
         self._rows: Objects[tuple[Moved, ...]] = Objects(tuple[Moved, ...])
@@ -40,19 +35,21 @@ class Moves:
         self._attempts = attempts
 
     def add(self, move: Moved) -> None:
-        """One more; those that count no longer are forgotten."""
+        """Record a migration and drop the expired ones."""
         self._rows[0] = (*self.recent(move.time_ms), move)
 
     def all(self) -> tuple[Moved, ...]:
-        """Oldest first."""
+        """Return the retained migrations, oldest first."""
         return self._rows.get(0, ())
 
     def recent(self, time_ms: int) -> list[Moved]:
-        """Those that count at `time_ms` (Unix milliseconds); a clock that was years ahead does not block for years."""
+        """Return the migrations within `WINDOW_MS` of `time_ms`, in either direction in case a clock was wrong."""
         return [move for move in self.all() if abs(time_ms - move.time_ms) < WINDOW_MS]
 
     def leaving(self) -> tuple[JobRecord, int] | None:
-        """(job, ordinal) of the last one moved, until its exit is reported: room is kept for it before it waits."""
+        """Return (job, ordinal) of the migrating allocation until its exit is reported. It is nominated but not
+        pending.
+        """
         if not (moves := self.all()) or (job := self._jobs.by_number.get(moves[-1].job)) is None or job.stopped:
             return None
         row = job.newest_row(moves[-1].ordinal)
@@ -61,5 +58,5 @@ class Moves:
         return (job, moves[-1].ordinal) if self._attempts.state(row) is AllocationState.STOPPING else None
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated: all of it."""
+        """Return the replicated sections."""
         return {"moves/rows": self._rows}

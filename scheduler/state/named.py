@@ -1,11 +1,3 @@
-"""Rows that have a name: found by it, kept by number.
-
-Owns: which number a row gets.  Must not know: what a row means.
-
-A new row gets the smallest free number, which follows from those in use: so a state that was read
-back numbers its rows like the others.
-"""
-
 from __future__ import annotations
 
 import heapq
@@ -18,20 +10,22 @@ T = TypeVar("T")
 
 
 class Named(Generic[T]):
-    """Immutable rows by name.
+    """Immutable rows, looked up by name and stored by number.
+
+    A new row gets the smallest free number, so a replica restored from a snapshot numbers rows like the others.
 
     Args:
-        kind: type of the rows, for reading them back.
-        name_of: the name that a row says itself.
+        kind: The row type, for decoding.
+        name_of: Returns the name of a row.
     """
 
     def __init__(self, kind: Any, name_of: Callable[[T], str]) -> None:
         self.rows: Objects[T] = Objects(kind)
-        """What is replicated."""
+        """The replicated part."""
         self.number_of: dict[str, int] = {}
         self._name_of = name_of
         self._free: list[int] = []
-        """A heap of the numbers below the highest ever used that are free."""
+        """A heap of the free numbers below the highest ever used."""
 
     def __len__(self) -> int:
         return len(self.number_of)
@@ -40,16 +34,16 @@ class Named(Generic[T]):
         return name in self.number_of
 
     def __iter__(self) -> Iterator[T]:
-        """The rows, by name."""
+        """Iterate over the rows in order of their names."""
         return (self.rows[self.number_of[name]] for name in sorted(self.number_of))
 
     def get(self, name: str) -> T | None:
-        """The row of that name."""
+        """Return the row with this name, if any."""
         number = self.number_of.get(name)
         return None if number is None else self.rows[number]
 
     def put(self, row: T) -> int:
-        """Add the row, or replace the one of its name; returns its number."""
+        """Add or replace a row, and return its number."""
         name = self._name_of(row)
         number = self.number_of.get(name)
         if number is None:
@@ -59,14 +53,14 @@ class Named(Generic[T]):
         return number
 
     def remove(self, name: str) -> int:
-        """Forget the row of that name, which must be there; returns the number that it had."""
+        """Remove an existing row, and return its number."""
         number = self.number_of.pop(name)
         self.rows.discard(number)
         heapq.heappush(self._free, number)
         return number
 
     def read_back(self) -> None:
-        """Derive names and free numbers from rows that were loaded; raises ValueError if two have one name."""
+        """Rebuild the name index and free list after loading. Raise ValueError on a duplicate name."""
         numbers = {self._name_of(row): number for number, row in self.rows.items()}
         if len(numbers) != len(self.rows):
             raise ValueError("two rows have the same name")

@@ -1,10 +1,7 @@
-"""Namespaces: what each may have together, its weight, and what it has.
+"""Namespace settings and the commands that change them: quotas, fair-share weights and scoring profiles.
 
-Owns: the table, applying SetNamespace, and why a quota keeps an allocation from being placed.
-Must not know: nodes, or whose turn it is.
-
-A namespace without a row has no quota and weight 1; so a row that says just that is dropped.  What a namespace has is
-derived: the sum over its live attempts, since those book capacity.  A quota never stops anything that runs.
+A namespace without a row has no quota and weight 1. Its usage is derived from its live attempts. Lowering a quota never
+stops a running allocation.
 """
 
 from __future__ import annotations
@@ -26,22 +23,22 @@ NAMESPACES_MAX: Final = 10_000
 
 
 class NamespaceRow(Struct, frozen=True, array_like=True):
-    """What is replicated of a namespace."""
+    """A namespace's replicated record."""
 
     namespace: str
     quota: dict[str, int]
-    """By dimension, in their order (`shares.in_order`)."""
+    """By dimension, sorted by `usage.in_order`."""
     weight: int = 1
 
 
 class Lack(Struct, frozen=True):
-    """A quota that is too small for what is wanted."""
+    """A quota that a request would exceed."""
 
     resource: str
     quota: int
     taken: int
     need: int
-    """Of what is wanted, all together."""
+    """The total amount requested."""
 
     def __str__(self) -> str:
         quota, taken, need = (spelled(self.resource, amount) for amount in (self.quota, self.taken, self.need))
@@ -49,10 +46,10 @@ class Lack(Struct, frozen=True):
 
 
 class NamespaceTable:
-    """The rows, and what every namespace has.
+    """The settings and usage of all namespaces.
 
     Attributes:
-        usage: of live attempts; derived.
+        usage: Derived from the live attempts.
     """
 
     def __init__(self) -> None:
@@ -60,16 +57,16 @@ class NamespaceTable:
         self.usage = Usage()
 
     def get(self, namespace: str) -> NamespaceRow:
-        """The row, or what goes for a namespace without one."""
+        """Return the namespace's row, or the defaults if it has none."""
         return self.named.get(namespace) or NamespaceRow(namespace, {})
 
     def room(self, namespace: str, each: Amounts, taken: Callable[[str], Amounts] | None = None) -> int | None:
-        """How many more allocations that take `each` the quota allows; None when it does not concern them.
+        """Return how many more allocations the quota allows, or None if no quota applies.
 
         Args:
-            namespace: whose.
-            each: what one takes.
-            taken: what counts as taken, by namespace; None = what its live attempts have.
+            namespace: The namespace.
+            each: The usage of one allocation.
+            used: Returns a namespace's usage. Defaults to that of its live attempts.
         """
         row = self.named.get(namespace)
         if row is None or not row.quota:
@@ -77,7 +74,7 @@ class NamespaceTable:
         return fitting(row.quota, (taken or self.usage.of)(namespace), each)
 
     def lacks(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[Lack]:
-        """The quotas under which so many more do not fit; with `empty`, not even if it had nothing else."""
+        """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
         if namespace not in self.named:
             return []
         taken = {} if empty else self.usage.of(namespace)
@@ -89,12 +86,12 @@ class NamespaceTable:
         return [lack for lack in lacks if lack.taken + lack.need > lack.quota]
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         return {"namespaces/rows": self.named.rows}
 
 
 def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> dict[str, Any] | None:
-    """Which quotas keep so many more allocations from being placed, and the smallest change that would help."""
+    """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
     lacks = table.lacks(namespace, each, count)
     if not lacks:
         return None
@@ -113,7 +110,7 @@ def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int 
 
 
 def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:
-    """Change quotas and weight; nothing that runs is stopped."""
+    """Change a namespace's quotas and weight."""
     namespace, before = command.namespace, table.get(command.namespace)
     basis = NamespaceRow(namespace, {}) if command.afresh else before
     unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name)]
@@ -126,7 +123,7 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
         return NamespaceResult(
             index=index, namespace=namespace, code="too-many-namespaces",
             message=f"{NAMESPACES_MAX} namespaces have a quota or a weight",
-            hint="remove those that are not needed; one without either needs no entry",
+            hint="remove unused settings; a namespace without a quota or weight needs no entry",
         )  # fmt: skip
     quota = {**{name: most for name, most in basis.quota.items() if name not in command.remove}, **command.put}
     if len(quota) > QUOTAS_MAX:

@@ -1,11 +1,7 @@
-"""The nodes: capacity, what is booked on them, and what they have to stop.
+"""The node table and node pools: registrations, capacity, usage, labels, taints and stop records.
 
-Owns: node slots and their columns, booked ports, stop records, and the order in which
-nodes changed.  Must not know: jobs, or how commands are decided.
-
-A node keeps its slot for ever, also one that was removed: attempts that ended there name it.  `used` columns count
-every attempt on the node that has not been reported over; capacity may shrink below them, which only keeps new work
-away.
+A node keeps its slot forever, even after removal, because ended attempts refer to it. Usage counts every attempt whose
+exit has not been reported. Capacity may shrink below usage, which only prevents new placements.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from scheduler.state.stop_records import StopRecords
 
 NODES_MAX: Final = 100_000
 _SIZES: Final = ("cpu", "memory", "pids", "storage")
-"""Columns in the order of `scheduler.dimensions.RESOURCES`."""
+"""Column names, in the order of `RESOURCES`."""
 _USED: Final = tuple(f"used_{name}" for name in _SIZES)
 _COLUMNS: Final = (*_SIZES, *_USED, "generation", "ready", "hash")
 
@@ -42,7 +38,7 @@ NODE_LABEL: Final = "skerry/node"
 
 
 class Registration(Struct, frozen=True):
-    """What is committed about a node."""
+    """A node's replicated record. Its field names are part of the snapshot format."""
 
     node: str
     incarnation: str
@@ -58,37 +54,38 @@ class Registration(Struct, frozen=True):
     """From the agent's configuration."""
     taints: tuple[Taint, ...] = ()
     given_labels: dict[str, str] = {}
-    """By an operator; they outlive registrations and win over the agent's own."""
+    """Set by an operator. They survive registrations and override the agent's."""
     given_taints: tuple[Taint, ...] = ()
     installation: str = ""
-    """Random id of the agent's directory; two directories never work as one node at a time."""
+    """The random id of the agent's data directory. Two directories never act as one node at the same time."""
     lost_index: int = 0
-    """Index at which the node was declared lost; 0 = it is not."""
+    """The log index at which the node was declared lost, or 0."""
     gpus: Gpus = NO_GPUS
     settled: bool = True
-    """False while the lease of the incarnation before may still last; no work is placed then."""
+    """False while the previous incarnation's lease may still be valid. The node gets no work until then."""
     pool: str = DEFAULT_POOL
     tainted_ms: dict[str, int] | UnsetType = UNSET
-    """Since when it has NoExecute taints, by how they are spelled (Unix milliseconds); those that came while no job
-    tolerated such for a time are left out, and unset is not written down."""
+    """When each NoExecute taint was added, in Unix milliseconds, by its text form. Taints added while no job had
+    `tolerationSeconds` are omitted.
+    """
 
     @property
     def takes_work(self) -> bool:
-        """Whether placement may use it."""
+        """Whether allocations may be placed on the node."""
         return self.state is NodeState.READY and not self.lost_index and self.settled
 
     @property
     def shown_state(self) -> str:
-        """One word for people."""
+        """The state to display."""
         return "lost" if self.lost_index else self.state.value
 
     def all_labels(self) -> dict[str, str]:
-        """What selectors see: also the node's name (`NODE_LABEL`), its pool, and the model of its GPUs."""
+        """Return the labels that selectors see, including the node's name, pool and GPU model."""
         model = {GPU_LABEL: self.gpus.model} if self.gpus.count else {}
         return {**self.labels, **self.given_labels, NODE_LABEL: self.node, POOL_LABEL: self.pool, **model}
 
     def all_taints(self) -> tuple[Taint, ...]:
-        """What placement sees, by key and effect; an operator's stands for the agent's of the same."""
+        """Return the effective taints. An operator's taint overrides the agent's with the same key and effect."""
         if not (self.taints or self.given_taints):
             return ()
         by_key = {(taint.key, taint.effect): taint for taint in (*self.taints, *self.given_taints)}
@@ -96,12 +93,12 @@ class Registration(Struct, frozen=True):
 
 
 def identity_hash(text: str) -> int:
-    """63 bits of a name, for ties; the same on every machine."""
+    """Return a 63-bit hash of a name that is the same on every machine."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "little") >> 1
 
 
 class NodeTable:
-    """All nodes, by slot; `pools` say how far each is overcommitted."""
+    """All nodes, by slot. `pools` supplies the overcommit factors."""
 
     def __init__(self, pools: PoolTable) -> None:
         self._pools = pools
@@ -109,57 +106,57 @@ class NodeTable:
         self.slot_of: dict[str, int] = {}
         self.entries: Objects[Registration] = Objects(Registration)
         self.removed: Objects[int] = Objects(int)
-        """Slots of nodes that nobody knows any more, and since which index; whoever comes back gets another one."""
+        """Slot -> log index of the node's removal. A removed node that returns gets a new slot."""
         self.names: list[str] = []
         self.rows: list[dict[int, int]] = []
-        """Live attempts by slot, the newest last: row → epoch."""
+        """Live attempts by slot, newest last: row -> epoch."""
         self.stops_index: list[int] = []
-        """By slot: since when no more of these attempts were ordered to stop."""
+        """By slot, the log index of the last stop order."""
         self.stops = StopRecords()
         self.port_holders: dict[int, dict[int, int]] = {}
         """port → slot → row."""
         self.draining: dict[int, None] = {}
-        """Slots of nodes that are drained."""
+        """Slots of the draining nodes."""
         self.evicting: dict[int, None] = {}
         """Slots of nodes with NoExecute taints."""
         self.gpus = GpuRoom()
         self.marks = Marks()
         self._topology: Topology | None = None
         self._topology_of = (0, 0)
-        """Changes of marks and number of nodes that it was worked out for."""
+        """The label change count and node count for which `_topology` was computed."""
         self._changed: OrderedDict[int, int] = OrderedDict()
         self.levels = Levels()
         self.room = Room()
-        """The amounts of all nodes as placement reads them; the columns are what is replicated."""
+        """The amounts in the form that placement reads. Only the columns are replicated."""
         self.has = [self.table.columns[name] for name in _SIZES]
-        """What nodes have, by resource."""
+        """Physical capacity, by resource."""
         self.sizes = [Column() for _ in _SIZES]
-        """What they offer: what they have, overcommitted as their pools are."""
+        """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
         self.taken = [self.table.columns[name] for name in _USED]
-        """What is booked; of named resources that is derived."""
+        """Allocated amounts. Those of named resources are derived."""
 
     def __len__(self) -> int:
         return len(self.names)
 
     def topology(self) -> Topology:
-        """Domains of the nodes by label; kept until a label or the number of nodes changes."""
+        """Return the nodes' topology, cached until a label or the number of nodes changes."""
         if self._topology is None or (self.marks.changes, len(self)) != self._topology_of:
             self._topology = Topology(self.marks.labels, len(self))
             self._topology_of = (self.marks.changes, len(self))
         return self._topology
 
     def present(self, absent: Iterable[str]) -> Flags:
-        """All nodes but those named, some of which may not be registered."""
+        """Return a mask of all nodes except the named ones. Unknown names are ignored."""
         flags = np.ones(len(self), dtype=bool)
         flags[[self.slot_of[name] for name in absent if name in self.slot_of]] = False
         return flags
 
     def vector(self, amounts: Capacity) -> tuple[int, ...]:
-        """Amounts in the order of `room.resources`."""
+        """Return amounts in the order of `capacities.resources`."""
         return vector(amounts, self.room.resources)
 
     def learn(self, names: Collection[str]) -> None:
-        """Count these named resources too."""
+        """Start tracking these named resources."""
         before = self.room.resources
         self.room.learn(names)
         if self.room.resources is before:
@@ -170,22 +167,22 @@ class NodeTable:
         self._grow()
 
     def _grow(self) -> None:
-        """Make room for all nodes in what is derived."""
+        """Grow the derived columns to the number of nodes."""
         for column in (*self.sizes, *self.taken[EXTENDED_FROM:]):
             column.grow(len(self))
 
     def entry(self, node: str) -> Registration | None:
-        """The committed registration of `node`."""
+        """Return the node's registration, if any."""
         slot = self.slot_of.get(node)
         return None if slot is None else self.entries[slot]
 
     def last_slot(self, node: str) -> int:
-        """The slot of a node that may have been removed since it was registered: then one that it had."""
+        """Return the node's slot, or a former slot if it was removed."""
         slot = self.slot_of.get(node)
         return self.names.index(node) if slot is None else slot
 
     def add(self, registration: Registration) -> int:
-        """A new slot for a new node."""
+        """Add a node and return its slot."""
         slot = self.table.new_row()
         assert slot == len(self.names), "node slots are never reused"
         self.entries[slot] = registration
@@ -195,7 +192,7 @@ class NodeTable:
         return slot
 
     def remove(self, slot: int, index: int) -> Registration:
-        """Forget a node on which nothing is left."""
+        """Remove a node that has no attempts left."""
         old = self.entries[slot]
         gone = replace(
             old, capacity=Capacity(0, 0, 0), state=NodeState.READY, generation=old.generation + 1, labels={}, taints=(),
@@ -208,7 +205,7 @@ class NodeTable:
         return gone
 
     def _appear(self, slot: int, registration: Registration) -> None:
-        """Begin what is derived of a node."""
+        """Initialize the derived data for a node."""
         if slot not in self.removed:
             self.slot_of[registration.node] = slot
         self.names.append(registration.node)
@@ -234,7 +231,7 @@ class NodeTable:
             self.evicting.pop(slot, None)
 
     def read_back(self, index: int) -> None:
-        """After loading: derive what is derived; every node counts as changed at `index`."""
+        """Rebuild the derived data after loading. Every node counts as changed at `index`."""
         for slot, registration in self.entries.items():
             if slot != len(self.names):
                 raise ValueError(f"node slot {len(self.names)} is missing")
@@ -246,14 +243,14 @@ class NodeTable:
             self.touch(slot, index)
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         own: dict[str, Section] = {
             "nodes/entries": self.entries, "nodes/stops": self.stops.pages, "nodes/removed": self.removed,
         }  # fmt: skip
         return {**self.table.sections("nodes"), **own}
 
     def put(self, slot: int, registration: Registration) -> None:
-        """Replace what is committed about the node of `slot`."""
+        """Replace a node's registration."""
         assert registration.node == self.entries[slot].node, "a slot belongs to one node for ever"
         self.entries[slot] = registration
         self._mark(slot, registration)
@@ -265,7 +262,7 @@ class NodeTable:
         self.touch(slot, registration.registered_index)
 
     def _measure(self, slot: int, registration: Registration) -> None:
-        """Take in what the node has, and what it offers."""
+        """Update a node's physical and allocatable capacity."""
         self.learn(registration.capacity.extended)
         has = self.vector(registration.capacity)
         for column, amount in zip(self.has, has, strict=False):
@@ -276,15 +273,15 @@ class NodeTable:
         self.room.put(slot, sizes, has[:EXTENDED_FROM], registration.generation, ready=registration.takes_work)
 
     def offered(self, registration: Registration) -> Capacity:
-        """What may be booked on a node."""
+        """Return a node's allocatable capacity."""
         return self._pools.overcommit(registration.pool).offered(registration.capacity)
 
     def pooled(self, pool: str) -> Collection[int]:
-        """Slots of the nodes of a pool."""
+        """Return the slots of a pool's nodes."""
         return self.marks.labels.get((POOL_LABEL, pool), ())
 
     def offer_anew(self, pool: str) -> None:
-        """The nodes of a pool are overcommitted otherwise now."""
+        """Recompute the allocatable capacity of a pool's nodes after its factors changed."""
         overcommit, (cpus, memories, *_) = self._pools.overcommit(pool), self.sizes
         for slot in self.pooled(pool):
             cpu, memory, *_ = self.room.largest[slot]
@@ -292,7 +289,7 @@ class NodeTable:
             self.room.offer(slot, offered)
 
     def set_state(self, slot: int, state: NodeState, index: int) -> Registration:
-        """Cordon, drain or uncordon; a new generation, so that plans made before are refused."""
+        """Cordon, drain or uncordon a node. This raises its generation, so older plans are rejected."""
         entry = self.entries[slot]
         changed = replace(entry, state=state, generation=entry.generation + 1)
         self.put(slot, changed)
@@ -300,17 +297,17 @@ class NodeTable:
         return changed
 
     def used(self, slot: int) -> Capacity:
-        """What is booked."""
+        """Return a node's allocated amounts."""
         return amounts_of([column[slot] for column in self.taken], self.room.resources)
 
     def overbooked(self, slot: int) -> list[str]:
-        """Resources of which more is booked than the node offers by now: it takes nothing new that needs any."""
+        """Return the resources of which more is allocated than the node now offers."""
         room = self.room
         amounts = zip(room.resources, room.taken[slot], room.sizes[slot], strict=True)
         return sorted(name for name, taken, size in amounts if taken > size)
 
     def book(self, slot: int, row: int, epoch: int, need: Capacity, ports: tuple[int, ...], priority: int) -> None:
-        """Book an attempt."""
+        """Allocate an attempt's resources and ports."""
         amounts = self.vector(need)
         self._add(slot, amounts, 1)
         self.levels.book(slot, priority, row, amounts)
@@ -321,7 +318,7 @@ class NodeTable:
             holders[slot] = row
 
     def hold(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
-        """After loading: derive what `book` keeps up besides the columns."""
+        """Rebuild the derived part of `allocate` after loading."""
         self.learn(need.extended)
         amounts = self.vector(need)
         self.levels.book(slot, priority, row, amounts)
@@ -330,7 +327,7 @@ class NodeTable:
             self._add(slot, (*(0,) * EXTENDED_FROM, *amounts[EXTENDED_FROM:]), 1)
 
     def unbook(self, slot: int, row: int, need: Capacity, ports: tuple[int, ...], priority: int = 0) -> None:
-        """Free what `book` booked."""
+        """Undo `allocate`."""
         amounts = self.vector(need)
         self._add(slot, amounts, -1)
         self.levels.free(slot, priority, row, amounts)
@@ -346,22 +343,22 @@ class NodeTable:
         for resource, amount in enumerate(amounts):
             if amount:
                 taken[resource] = now = taken[resource] + sign * amount
-                assert now >= 0, "booked resources cannot be negative"
+                assert now >= 0, "allocated resources cannot be negative"
                 self.taken[resource][slot] = now
         self.room.changes.note(slot)
 
     def touch(self, slot: int, index: int) -> None:
-        """The node's desired set or registration changed at `index`."""
+        """Record that the node's assignments or registration changed at `index`."""
         self._changed[slot] = index
         self._changed.move_to_end(slot)
 
     def touch_stops(self, slot: int, index: int) -> None:
-        """Attempts on the node were ordered to stop at `index`."""
+        """Record that attempts on the node were ordered to stop at `index`."""
         self.stops_index[slot] = index
         self.touch(slot, index)
 
     def changed_since(self, index: int) -> list[str]:
-        """Nodes that changed at a later index, oldest change first; O(changed)."""
+        """Return the nodes that changed after `index`, oldest change first, in O(result)."""
         found = []
         for slot in reversed(self._changed):
             if self._changed[slot] <= index:
@@ -371,5 +368,5 @@ class NodeTable:
         return found
 
     def changed_at(self, slot: int) -> int:
-        """Index of the node's last change."""
+        """Return the log index of the node's last change."""
         return self._changed.get(slot, 0)

@@ -1,9 +1,7 @@
-"""Room that is being made: which allocation waits for which node to be freed by stops that are committed.
+"""Capacity that is set aside for pending allocations: nominations, the backfill reservation and migrations.
 
-Owns: the nominations, by job and by node.  Must not know: who has to stop for them, or why.
-
-A nomination ends when its allocation is placed, its job changes or stops, or its node takes no more work or is not
-what it was: then the allocation is placed like any other.
+A nomination keeps a node's capacity for an allocation while its victims exit, like Kubernetes' `nominatedNodeName`. It
+ends when the allocation is placed, its job changes or stops, or its node changes.
 """
 
 from __future__ import annotations
@@ -16,20 +14,20 @@ from scheduler.state.paged import Objects, Section
 
 
 class Nomination(Struct, frozen=True, array_like=True):
-    """One allocation of a job and its node."""
+    """The node that is kept for one allocation of a job."""
 
     ordinal: int
     slot: int
     generation: int
-    """Of the node's registration."""
+    """The generation of the node's registration."""
     version: int
-    """Of the job."""
+    """The version of the job."""
     held: bool = False
     """The capacity of a gang member's previous attempt.  The next attempt may go there or elsewhere."""
 
 
 class Nominations:
-    """All of them."""
+    """All nominations, by job and by node."""
 
     def __init__(self) -> None:
         self._rows: Objects[tuple[Nomination, ...]] = Objects(tuple[Nomination, ...])
@@ -41,17 +39,17 @@ class Nominations:
         return len(self._rows)
 
     def put(self, job: int, nomination: Nomination) -> None:
-        """Nominate, in the place of an earlier node for the same allocation."""
+        """Add a nomination, replacing any earlier one for the allocation."""
         self.drop(job, nomination.ordinal)
         self._set(job, (*self.of(job), nomination))
 
     def drop(self, job: int, ordinal: int) -> None:
-        """The allocation waits for no node any more."""
+        """Drop an allocation's nomination, if any."""
         if self.nodes and job in self._rows and any(each.ordinal == ordinal for each in self.of(job)):
             self._set(job, tuple(each for each in self.of(job) if each.ordinal != ordinal))
 
     def drop_all(self, job: int) -> None:
-        """None of the job's allocations does."""
+        """Drop all nominations of a job."""
         if job in self._rows:
             self._set(job, ())
 
@@ -61,20 +59,20 @@ class Nominations:
             self._set(job, tuple(each for each in self.of(job) if each.held))
 
     def of(self, job: int) -> tuple[Nomination, ...]:
-        """Those of a job."""
+        """Return the nominations of a job."""
         return self._rows.get(job, ())
 
     def on(self, slot: int) -> Iterator[tuple[int, Nomination]]:
-        """(job number, nomination) on a node."""
+        """Yield (job number, nomination) for one node."""
         for job in self.nodes.get(slot, ()):
             yield from ((job, each) for each in self.of(job) if each.slot == slot)
 
     def slots(self) -> list[int]:
-        """Nodes with nominations."""
+        """Return the nodes that have nominations."""
         return list(self.nodes)
 
     def all(self) -> Iterator[tuple[int, Nomination]]:
-        """(job number, nomination) of all."""
+        """Yield (job number, nomination) for all nodes."""
         for job, nominations in self._rows.items():
             yield from ((job, each) for each in nominations)
 
@@ -94,10 +92,10 @@ class Nominations:
                 self.nodes.setdefault(slot, {})[job] = None
 
     def read_back(self) -> None:
-        """After loading: derive what is derived."""
+        """Rebuild the index by node after loading."""
         for job, each in self.all():
             self.nodes.setdefault(each.slot, {})[job] = None
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated: all of it."""
+        """Return the replicated sections."""
         return {"nominations/rows": self._rows}

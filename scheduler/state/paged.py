@@ -1,12 +1,9 @@
-"""What is replicated, in pages that can be held still while the state moves on.
+"""Copy-on-write storage for the replicated state.
 
-Owns: pages and their digests, objects by number, and single values: whatever is no column of
-integers (`scheduler.state.columns`).  Must not know: what a value means.
-
-A *section* is one part of the state, cut into pages.  Freezing it hands out its pages as they
-are; the first write to one afterwards goes to a copy.  So a freeze costs a step a page, whatever
-the pages hold, and the frozen ones may be read in another thread.  Values must never be changed
-in place: they are replaced.
+The state consists of sections, each split into pages: integer columns (`Column`), objects by number (`Objects`) and
+single values (`Value`). Freezing a section returns its current pages, and the next write to a page goes to a copy. So a
+freeze costs O(pages), and another thread can read the frozen pages. Stored values must be replaced, never modified in
+place.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar, overload
 import msgspec
 
 OBJECTS_SHIFT: Final = 8
-"""256 objects a page: encoding one holds the interpreter for a fraction of a millisecond."""
+"""256 objects per page, so that encoding a page holds the GIL for less than a millisecond."""
 PAGE_BYTES_MAX: Final = 704 << 20
 """Must hold the largest valid page: 256 jobs with 10 revisions of 256 KiB each."""
 DIGEST_BYTES: Final = 16
@@ -30,23 +27,23 @@ D = TypeVar("D")
 
 
 class Page:
-    """One page at one moment, never changed again."""
+    """An immutable page."""
 
     __slots__ = ("_digest", "_encode")
 
     def __init__(self, encode: Callable[[], bytes], content: bytes | None = None) -> None:
-        """`content`: what `encode` will give, if it is at hand."""
+        """`content` is the result of `encode`, if it is already known."""
         self._encode = encode
         self._digest = None if content is None else digest_of(content)
 
     def digest(self) -> bytes:
-        """Of the page's content; worked out once."""
+        """Return the digest of the content, computed once."""
         if self._digest is None:
             self._digest = digest_of(self._encode())
         return self._digest
 
     def packed(self) -> bytes:
-        """The content, compressed; its digest is worked out along the way."""
+        """Return the compressed content, and cache its digest."""
         content = self._encode()
         if self._digest is None:
             self._digest = digest_of(content)
@@ -54,28 +51,28 @@ class Page:
 
 
 class Section(Protocol):
-    """One part of the state."""
+    """One named part of the replicated state."""
 
     def freeze(self) -> Sequence[Page]:
-        """The pages as they are now."""
+        """Return the current pages."""
         ...
 
     def load(self, content: bytes) -> None:
-        """Take in the next page of an empty section; raises ValueError or msgspec.DecodeError for what is none."""
+        """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         ...
 
     def encode_anew(self) -> None:
-        """Forget pages as they were read: another program may have written them in another way."""
+        """Drop the cached digests of loaded pages, which another version may have encoded differently."""
         ...
 
 
 def digest_of(content: bytes) -> bytes:
-    """The digest of one page."""
+    """Return the digest of a page's content."""
     return blake2b(content, digest_size=DIGEST_BYTES).digest()
 
 
 def unpacked(data: bytes) -> bytes:
-    """Inverse of `Page.packed`; raises ValueError for what is no page, or too large a one."""
+    """Invert `Page.packed`. Raise ValueError if the data is invalid or too large."""
     inflate = zlib.decompressobj()
     try:
         content = inflate.decompress(data, PAGE_BYTES_MAX)
@@ -87,10 +84,10 @@ def unpacked(data: bytes) -> bytes:
 
 
 class Objects(Generic[T]):
-    """Immutable values by small integers.
+    """A `Section` that maps small integers to immutable values.
 
     Args:
-        kind: type of the values, for reading them back.
+        kind: The value type, for decoding.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -128,12 +125,12 @@ class Objects(Generic[T]):
     def get(self, number: int, default: D) -> T | D: ...
 
     def get(self, number: int, default: Any = None) -> Any:
-        """The value of `number`, or `default`."""
+        """Return the value of `number`, or `default`."""
         page = number >> OBJECTS_SHIFT
         return self._pages[page].get(number, default) if 0 <= page < len(self._pages) else default
 
     def discard(self, number: int) -> None:
-        """Forget the value of `number`, if there is one."""
+        """Remove the value of `number`, if any."""
         page = number >> OBJECTS_SHIFT
         if 0 <= page < len(self._pages) and number in self._pages[page]:
             if self._frozen[page] is not None:
@@ -142,12 +139,12 @@ class Objects(Generic[T]):
             self._count -= 1
 
     def items(self) -> Iterator[tuple[int, T]]:
-        """(number, value) pairs, ascending."""
+        """Yield (number, value) pairs, ascending."""
         for page in self._pages:
             yield from sorted(page.items())
 
     def snapshot(self) -> Objects[T]:
-        """The same values, held still; O(pages)."""
+        """Return a copy-on-write snapshot in O(pages)."""
         still: Objects[T] = object.__new__(Objects)
         self.freeze()
         still._pages, still._frozen = list(self._pages), list(self._frozen)
@@ -181,12 +178,12 @@ class Objects(Generic[T]):
 
 
 class Value(Generic[T]):
-    """One small value, read whole at each freeze.
+    """A `Section` that holds one small value.
 
     Args:
-        kind: its type, for reading it back.
-        get: hands out the value of this moment; it must not change afterwards.
-        put: takes a value that was read back.
+        kind: The value type, for decoding.
+        get: Returns the current value, which must not be modified afterwards.
+        put: Receives a loaded value.
     """
 
     def __init__(self, kind: type[T], get: Callable[[], T], put: Callable[[T], None]) -> None:
@@ -203,7 +200,7 @@ class Value(Generic[T]):
         self._put(self._decoder.decode(content))
 
     def encode_anew(self) -> None:
-        """See `Section`; nothing is kept."""
+        """Do nothing: no encoding is cached."""
 
 
 def _objects_page(values: dict[int, Any], content: bytes | None = None) -> Page:

@@ -1,7 +1,7 @@
-"""Applying Plan: every placement is checked again, one by one.
+"""Apply Plan: check every placement again before committing it.
 
-Owns: the hard rules.  Must not know: scores.  The decider looked at an older state, so this
-check, not the decider, is what keeps nodes from being overfilled (DESIGN.md §4).
+The planner saw an older state, so it is these checks that keep nodes from being overallocated. Each `check_*` function
+returns a `Rejection` or None.
 """
 
 from __future__ import annotations
@@ -17,22 +17,20 @@ from scheduler.engine.marks import untolerated
 from scheduler.model import ALL_POOLS
 from scheduler.state.allocations import NONE
 from scheduler.state.books import Books
-from scheduler.state.ganging import gang_fault
+from scheduler.state.ganging import check_gang
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
-from scheduler.state.preempting import gpu_fault, nominate, room_fault, victims_fault, victims_of
+from scheduler.state.preempting import Fault, check_capacity, check_gpus, check_victims, nominate, victims_of
 from scheduler.state.results import Change, PlanResult, Refusal
-from scheduler.state.ruling import rule_fault, without
+from scheduler.state.ruling import check_constraints, without
 from scheduler.taints import spelled
 
-Fault = tuple[str, str]
-"""(code, reason)."""
 _NOTHING: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
-"""What a placement got that was refused."""
+"""The trace fields for the resources of a rejected placement."""
 
 
 def apply_plan(books: Books, index: int, plan: Plan) -> PlanResult:
-    """Book what still fits; refuse the rest with a reason each."""
+    """Commit the placements that are still valid, and reject each of the others with a reason."""
     placed: list[tuple[str, int, int]] = []
     refused: list[Refusal] = []
     changes: list[Change] = []
@@ -56,9 +54,9 @@ def apply_plan(books: Books, index: int, plan: Plan) -> PlanResult:
 
 
 def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, Placement, Fault | None]]:
-    """(job, ordinal, placement or its spare, why it is not made): to be booked before the next one is asked for.
+    """Yield (job, ordinal, placement or its fallback, rejection). Apply each before requesting the next.
 
-    Those of a gang come one after the other: what came between their check and them could leave half of it out.
+    A gang's members are yielded consecutively, so that no other placement can invalidate their joint check.
     """
     located = [(*books.locate(placement.allocation), placement) for placement in plan.placements]
     gangs = _gangs(located)
@@ -68,7 +66,7 @@ def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, P
         elif job.id not in gangs:
             with without(books, victims_of(books, placement)):
                 fault = _fault(books, job, ordinal, placement, plan.ring_epoch)
-            spare = None if fault is None else spare_for(books, job, ordinal, placement, plan.ring_epoch)
+            spare = None if fault is None else find_fallback(books, job, ordinal, placement, plan.ring_epoch)
             yield (job, ordinal, placement, fault) if spare is None else (job, ordinal, spare, None)
         elif members := gangs[job.id]:
 
@@ -76,7 +74,7 @@ def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, P
                 return _fault(books, gang, ordinal, placement, plan.ring_epoch, others)
 
             with without(books, [row for _, member in members for row in victims_of(books, member)]):
-                fault = gang_fault(books, job, members, one)
+                fault = check_gang(books, job, members, one)
             books.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
             if fault is None and books.nominations.of(job.number):
                 books.nominations.drop_all(job.number)
@@ -87,7 +85,7 @@ def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, P
 
 
 def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[str, list[tuple[int, Placement]]]:
-    """(ordinal, placement) of all members of each gang, by job."""
+    """Group the (ordinal, placement) pairs of gangs by job id."""
     gangs: dict[str, list[tuple[int, Placement]]] = {}
     for job, ordinal, placement in located:
         if job is not None and job.spec.gang:
@@ -95,8 +93,10 @@ def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[s
     return gangs
 
 
-def spare_for(books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int) -> Placement | None:
-    """The placement on the first of its spares that passes every check; None when there is none."""
+def find_fallback(
+    books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+) -> Placement | None:
+    """Return the placement on its first fallback node that passes every check, or None."""
     for node, generation in placement.spares:
         other = replace(placement, node=node, node_generation=generation, spares=())
         if _fault(books, job, ordinal, other, ring_epoch) is None:
@@ -107,9 +107,9 @@ def spare_for(books: Books, job: JobRecord, ordinal: int, placement: Placement, 
 def _event(
     books: Books, plan: Plan, placement: Placement, index: int, do: str, why: str, taken: Mapping[str, Any] = _NOTHING
 ) -> Change:
-    """The trace's `place` event of a placement that was booked or refused; `taken` is what it got.
+    """Return the `place` trace event for a committed or rejected placement.
 
-    It tells the epoch that the plan was made in and the one in force, and whose the node is in both.
+    It includes the shard epoch and the node's owner, both at planning time and now.
     """
     shards = books.shards
     fields = {
@@ -135,17 +135,17 @@ def _event(
 def _fault(
     books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0
 ) -> Fault | None:
-    """Why it cannot be made; so many `others` of a gang go to its node, and None: there is room for it."""
+    """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
     return (
-        job_fault(books, job, ordinal, placement)
-        or quota_fault(books, job)
-        or node_fault(books, job, ordinal, placement, others)
-        or rule_fault(books, job, placement.node)
-        or _owner_fault(books, placement, ring_epoch)
+        check_job(books, job, ordinal, placement)
+        or check_quota(books, job)
+        or check_node(books, job, ordinal, placement, others)
+        or check_constraints(books, job, placement.node)
+        or _check_shard_owner(books, placement, ring_epoch)
     )
 
 
-def _owner_fault(books: Books, placement: Placement, ring_epoch: int) -> Fault | None:
+def _check_shard_owner(books: Books, placement: Placement, ring_epoch: int) -> Fault | None:
     shards = books.shards
     if shards.moved_since(placement.node, ring_epoch):
         owner = shards.owner(placement.node)
@@ -153,8 +153,8 @@ def _owner_fault(books: Books, placement: Placement, ring_epoch: int) -> Fault |
     return None
 
 
-def job_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement) -> Fault | None:
-    """Why the job does not want this attempt."""
+def check_job(books: Books, job: JobRecord, ordinal: int, placement: Placement) -> Fault | None:
+    """Check that the job still wants this attempt."""
     if job.stopped:
         return "job-stopped", "the job was stopped"
     if placement.job_version != job.version:
@@ -170,8 +170,8 @@ def job_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement) 
     return None
 
 
-def quota_fault(books: Books, job: JobRecord) -> Fault | None:
-    """Why the namespace may not have one more of the job's allocations."""
+def check_quota(books: Books, job: JobRecord) -> Fault | None:
+    """Check that the namespace's quota allows one more allocation of the job."""
     lacks = books.namespaces.lacks(job.namespace, job.takes)
     return ("over-quota", f"the quota of namespace {job.namespace}: {lacks[0]}") if lacks else None
 
@@ -182,16 +182,16 @@ def _selects(books: Books, job: JobRecord, slot: int) -> bool:
 
 
 def _idle(node: Registration) -> Fault:
-    """Why a node takes no work."""
+    """Return why a node is unschedulable."""
     if node.lost_index:
         return "node-lost", "the node was declared lost"
     if not node.settled:
-        return "node-not-settled", "the lease of the node's former sandboxer may still last"
+        return "node-not-settled", "the lease of the node's previous sandboxer may still be valid"
     return "node-not-ready", f"the node is {node.state}"
 
 
-def node_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None) -> Fault | None:
-    """Why the node does not take it beside so many `others` of its gang; None of them: room is not asked about."""
+def check_node(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None) -> Fault | None:
+    """Check that the node can take the placement and `others` more gang members. None skips the capacity check."""
     nodes = books.nodes
     slot = nodes.slot_of.get(placement.node)
     if slot is None:
@@ -214,7 +214,7 @@ def node_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement,
     if others is None:
         return None
     return (
-        victims_fault(books, job, placement)
-        or gpu_fault(books, job, ordinal, placement, others)
-        or room_fault(books, job, ordinal, placement, others)
+        check_victims(books, job, placement)
+        or check_gpus(books, job, ordinal, placement, others)
+        or check_capacity(books, job, ordinal, placement, others)
     )

@@ -1,12 +1,3 @@
-"""Pools of nodes: how far each is overcommitted.
-
-Owns: the table, and applying SetPool and RemovePool.  Must not know: what is placed, or how agents choose their pool.
-
-A pool exists once a node has registered in it, or once somebody has set it, so that jobs may wait for its first node;
-`default` always does.  One without a row offers what its nodes have.  Nothing here stops anything that runs: a node on
-which more is booked than it offers by now takes no new work until it fits again.
-"""
-
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
@@ -27,40 +18,40 @@ POOLS_MAX: Final = 1_000
 
 
 class PoolRow(Struct, frozen=True, array_like=True):
-    """What is replicated of a pool."""
+    """A pool's replicated record."""
 
     pool: str
     overcommit: Overcommit = NO_OVERCOMMIT
 
 
 class PoolTable:
-    """The rows."""
+    """The overcommit factors of node pools. A pool without a row is not overcommitted."""
 
     def __init__(self) -> None:
         self.named: Named[PoolRow] = Named(PoolRow, lambda row: row.pool)
 
     def overcommit(self, pool: str) -> Overcommit:
-        """How far the nodes of a pool are overcommitted."""
+        """Return a pool's overcommit factors."""
         row = self.named.get(pool)
         return NO_OVERCOMMIT if row is None else row.overcommit
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
         return {"pools/rows": self.named.rows}
 
 
 def exists(pools: PoolTable, nodes: NodeTable, pool: str) -> bool:
-    """Whether nodes are in the pool, or may be expected there."""
+    """Return whether the pool is the default one, was created with SetPool or has nodes."""
     return pool == DEFAULT_POOL or pool in pools.named or bool(nodes.pooled(pool))
 
 
 def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -> PoolResult:
-    """Make a pool, or change its factors."""
+    """Create a pool or change its factors. Running allocations are never stopped."""
     pool, before = command.pool, pools.named.get(command.pool)
     if before is None and len(pools.named) >= POOLS_MAX:
         return PoolResult(
             index=index, pool=pool, code="too-many-pools", message=f"{POOLS_MAX} pools are set",
-            hint="remove those that are not needed; nodes may be in a pool that nobody has set",
+            hint="remove unused pools; nodes can join a pool that has no settings",
         )  # fmt: skip
     basis = pools.overcommit(pool)
     row = PoolRow(
@@ -74,7 +65,7 @@ def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -
 
 
 def remove_pool(pools: PoolTable, nodes: NodeTable, index: int, command: RemovePool) -> PoolResult:
-    """Forget what was set; nodes and jobs of the pool stay."""
+    """Remove a pool's settings. Its nodes and jobs stay."""
     pool = command.pool
     if pool not in pools.named:
         return PoolResult(index=index, pool=pool, outcome="unchanged")

@@ -1,10 +1,7 @@
-"""Room that others have to leave first: what of a plan is checked, committed and kept for whom it is made.
+"""Check capacity and victims at apply, commit preemptions and decide which nominations are still valid.
 
-Owns: which attempts may be stopped for another, and room that is nominated.
-Must not know: which nodes and victims are the best choice (`scheduler.engine.making_room`).
-
-Stops free nothing: a victim's room is free once its exit is reported, and until then the nominated allocation waits.
-Meanwhile nothing that is not more important may take the room (DESIGN.md §4).
+A victim's capacity is free only once its exit is reported. Until then the nominated allocation waits, and only a higher
+priority may take that capacity.
 """
 
 from __future__ import annotations
@@ -32,16 +29,16 @@ Fault = tuple[str, str]
 
 
 def holding(books: Books) -> Iterator[tuple[JobRecord, Nomination]]:
-    """Every nomination that still stands, with its job."""
+    """Yield every valid nomination with its job."""
     for slot in books.nominations.slots():
         yield from standing_on(books, slot)
 
 
 def standing_on(books: Books, slot: int) -> list[tuple[JobRecord, Nomination]]:
-    """The nominations of a node that still stand.
+    """Return the valid nominations on a node.
 
-    Once nothing ends there any more, those stand for which there is room, the most important first: somebody more
-    important may have come between, and then there is nothing left to wait for.
+    Once nothing is stopping there, only those that fit stay valid, highest priority first. A higher-priority allocation
+    may have taken the capacity in the meantime.
     """
     entry, attempts, found = books.nodes.entries[slot], books.attempts, []
     for number, nomination in books.nominations.on(slot):
@@ -70,8 +67,8 @@ def standing_on(books: Books, slot: int) -> list[tuple[JobRecord, Nomination]]:
     return stands
 
 
-def room_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
-    """Why there is no room for one more of the job's allocations beside `others` of it, victims gone."""
+def check_capacity(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
+    """Check capacity and ports for one allocation and `others` more of its gang, with the victims removed."""
     nodes, victims = books.nodes, victims_of(books, placement) if placement.victims else ()
     slot = nodes.slot_of[placement.node]
     need, taken = nodes.vector(job.need), nodes.room.taken[slot]
@@ -84,8 +81,8 @@ def room_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement,
         elif other.spec.priority >= job.spec.priority:
             taken = list(map(add, taken, nodes.vector(other.need)))
             if kept := [port for port in job.ports if port in other.ports]:
-                return "port-taken", f"port {shown(kept[0])} is kept for {other.id}"
-    # A reservation leaves room for who was nominated before it.
+                return "port-taken", f"port {shown(kept[0])} is reserved for {other.id}"
+    # A reservation does not block an allocation that was nominated earlier.
     if not is_nominated and (reserved := books.reservations.kept_from(job, slot)) is not None:
         taken = list(map(add, taken, reserved[1]))
     if others:
@@ -99,8 +96,8 @@ def room_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement,
     return None
 
 
-def gpu_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
-    """Why the node has too few GPUs left for one more of the job's allocations beside `others` of it, victims gone."""
+def check_gpus(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
+    """Check GPUs for one allocation and `others` more of its gang, with the victims removed."""
     asked = job.spec.gpu_thousandths
     if not asked:
         return None
@@ -115,21 +112,21 @@ def gpu_fault(books: Books, job: JobRecord, ordinal: int, placement: Placement, 
             left = gpus.left_after(left, gpu)
     if gpus.times(left, asked, others + 1) > others:
         return None
-    return "no-gpu", f"needs {format_gpu(asked)} GPU, free are {gpus.spelled_free(left.tolist())}"
+    return "no-gpu", f"needs {format_gpu(asked)} GPU, {gpus.spelled_free(left.tolist())} free"
 
 
 def _is_own(job: JobRecord, ordinal: int, other: JobRecord, nomination: Nomination) -> bool:
-    """Whether room is kept for this very allocation; of a gang, whichever it is kept for."""
+    """Return whether the nomination is for this allocation, or for any member of its gang."""
     return other is job and (job.spec.gang or nomination.ordinal == ordinal)
 
 
 def _lack(room: Room, slot: int, job: JobRecord, taken: Sequence[int]) -> Fault | None:
-    """The first resource of which a node has too little left."""
+    """Return the rejection for the first resource that the node lacks, or None."""
     asked = zip(RESOURCES, vector(job.need), room.sizes[slot], taken, room.largest[slot], strict=False)
     for name, want, whole, used, largest in asked:
         if want > (free := max(0, min(whole - used, largest))):
             return f"no-{name}", f"needs {want} {name}, {free} of {whole} are free"
-    # Replicas may know named resources in different orders, and have to give the same reason.
+    # Replicas may order named resources differently, but must give the same reason.
     for name, want in sorted(job.need.extended.items()):
         position = room.resources.index(name) if name in room.resources else None
         whole, used = (0, 0) if position is None else (room.sizes[slot][position], taken[position])
@@ -138,8 +135,8 @@ def _lack(room: Room, slot: int, job: JobRecord, taken: Sequence[int]) -> Fault 
     return None
 
 
-def victims_fault(books: Books, job: JobRecord, placement: Placement) -> Fault | None:
-    """Why these attempts cannot be stopped for the job."""
+def check_victims(books: Books, job: JobRecord, placement: Placement) -> Fault | None:
+    """Check that the job may preempt the placement's victims."""
     if placement.victims is None:
         return None
     if job.spec.preemption == "Never":
@@ -150,21 +147,22 @@ def victims_fault(books: Books, job: JobRecord, placement: Placement) -> Fault |
             return "no-such-victim", f"{allocation} of epoch {epoch} is no longer on the node"
         ends = attempts.standing(row) is AllocationState.STOPPING
         if not ends and attempts.priority[row] >= job.spec.priority:
-            return "victim-too-important", f"{allocation} is no less important than the job"
-    return budget_fault(books, placement)
+            return "victim-too-important", f"{allocation} does not have a lower priority than the job"
+    return check_budgets(books, placement)
 
 
-def budget_fault(books: Books, *placements: Placement) -> Fault | None:
-    """Whose disruption budget does not allow it: others may have taken from it since the plan was drafted."""
+def check_budgets(books: Books, *placements: Placement) -> Fault | None:
+    """Check disruption budgets, which other plans may have used up in the meantime."""
     broken = books.budgets.broken_by(dict.fromkeys(row for each in placements for row in victims_of(books, each)))
     return ("budget-used-up", broken) if broken else None
 
 
 def nominate(books: Books, job: JobRecord, ordinal: int, placement: Placement, index: int) -> Change:
-    """Commit the victims' stops and keep their room; the caller has checked every rule."""
+    """Stop the victims and nominate the node. The caller has checked every rule."""
     rows = victims_of(books, placement)
-    names = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]  # the others end anyway
-    books.attempts.note_cause(rows, f"it made room for {placement.allocation} (priority {job.spec.priority})")
+    # the others are stopping already
+    names = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]
+    books.attempts.note_cause(rows, f"it was preempted by {placement.allocation} (priority {job.spec.priority})")
     books.order_stop_rows(np.array(rows, dtype=np.int64), index)
     slot = books.nodes.slot_of[placement.node]
     books.nominations.put(job.number, Nomination(ordinal, slot, placement.node_generation, job.version))
@@ -175,5 +173,5 @@ def nominate(books: Books, job: JobRecord, ordinal: int, placement: Placement, i
 
 
 def victims_of(books: Books, placement: Placement) -> list[int]:
-    """Rows of the attempts that have to go for it."""
+    """Return the rows of the placement's victims."""
     return [books.find(allocation, epoch) for allocation, epoch in placement.victims or ()]

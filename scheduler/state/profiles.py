@@ -1,11 +1,3 @@
-"""Which profile places whose work: an operator's choice for the cluster, and for namespaces.
-
-Owns: the choices, and applying SetProfile.  Must not know: what a profile does (`scheduler.engine.profiles`).
-
-Every replica decides by the same choices, since they are replicated.  Whether there is a profile of that name is asked
-where the choice is made: a replica that does not have it places by the default.
-"""
-
 from __future__ import annotations
 
 from scheduler.commands import SetProfile
@@ -15,17 +7,19 @@ from scheduler.state.results import NamespaceResult
 
 
 class ProfileTable:
-    """The choices.
+    """The scoring profiles selected for the cluster and for namespaces.
+
+    Apply does not validate the names, because replicas may have different plugins.
 
     Attributes:
-        chosen: namespace → profile, "" is the cluster; another object after each change.
+        selected: Namespace -> profile, with "" for the cluster. Replaced by a new object on each change.
     """
 
     def __init__(self) -> None:
         self.chosen: dict[str, str] = {}
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated."""
+        """Return the replicated sections."""
 
         def put(chosen: dict[str, str]) -> None:
             self.chosen = chosen
@@ -34,7 +28,7 @@ class ProfileTable:
 
 
 def set_profile(table: ProfileTable, index: int, command: SetProfile) -> NamespaceResult:
-    """Choose a profile, or take a choice back; nothing that runs is moved."""
+    """Select a profile or clear the selection. Running allocations do not move."""
     namespace, profile = command.namespace, command.profile
     if table.chosen.get(namespace, "") == profile:
         return NamespaceResult(index=index, namespace=namespace, outcome="unchanged")
@@ -43,7 +37,7 @@ def set_profile(table: ProfileTable, index: int, command: SetProfile) -> Namespa
         return NamespaceResult(
             index=index, namespace=namespace, code="too-many-namespaces",
             message=f"{NAMESPACES_MAX} namespaces have a profile of their own",
-            hint="take back those that are not needed, or choose one for the cluster",
+            hint="clear unused selections, or select one profile for the whole cluster",
         )  # fmt: skip
     table.chosen = {**others, namespace: profile} if profile else others
     fields = {"index": index, "namespace": namespace, "profile": profile}

@@ -1,11 +1,3 @@
-"""What is derived, worked out anew from what was loaded.
-
-Owns: newest attempts, counts, per-node rows, held ports and queues of a state that was read back.
-Must not know: where the pages came from.
-
-A state that was never frozen keeps all of this in step with each command; a test compares the two.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -21,14 +13,14 @@ _NO_ROWS: Final = np.zeros(0, dtype=np.int64)
 
 
 def rebuild(books: Books, index: int) -> None:
-    """Derive everything that sections do not carry.
+    """Rebuild all derived data after loading: newest attempts, counts, ports, indexes and queues.
 
     Args:
-        books: freshly loaded.
-        index: the log index of the frozen state.
+        store: The freshly loaded store.
+        index: The log index of the snapshot.
 
     Raises:
-        ValueError: the sections contradict each other.
+        ValueError: The sections contradict each other.
     """
     books.attempts.table.settle()
     books.nodes.table.settle()
@@ -60,7 +52,7 @@ def _check(books: Books, rows: Int64s) -> None:
 
 
 def _newest(books: Books, rows: Int64s) -> None:
-    """The newest attempt of an allocation is the one with the highest number."""
+    """Find each allocation's newest attempt, which has the highest attempt number."""
     attempts = books.attempts
     for job in books.jobs:
         job.newest = np.full(job.replicas, NONE, dtype=np.int64)
@@ -94,7 +86,7 @@ def _live(books: Books, rows: Int64s) -> None:
 
 
 def _held(books: Books) -> dict[int, int]:
-    """How many of a job's wanted allocations have a newest attempt that keeps another from being placed."""
+    """Count, by job, the wanted allocations whose newest attempt blocks a new one."""
     newest = np.concatenate([job.newest[: job.replicas] for job in books.jobs]) if len(books.jobs) else _NO_ROWS
     newest = newest[newest != NONE]
     holding = newest[IS_HOLDING[books.attempts.states(newest)]]
@@ -103,7 +95,7 @@ def _held(books: Books) -> dict[int, int]:
 
 
 def _queue(books: Books, job: JobRecord) -> None:
-    """In the order of ordinals; how long each has waited is not replicated."""
+    """Queue the pending allocations by ordinal. Their original order is not replicated."""
     if job.stopped or job.quarantine or job.awaits_its_time:
         return
     ordinals = books.idle(job, 0, job.replicas)

@@ -1,8 +1,4 @@
-"""Applying what nodes say: ReportStatus and StopUnknown.
-
-Owns: which report is news, which is stale, and which names something unknown.
-Must not know: sessions or agents.
-"""
+"""Apply ReportStatus and StopUnknown: the agents' reports about their attempts."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ STOP_RECORDS_MAX = 4096
 """Stop records for unknown workloads per node. The agent reports the rest again until they get one."""
 CGROUP_MAX = 1024
 DETAIL_MAX = 1024
-"""Characters of a node's words that are kept."""
+"""The most characters of an exit's detail text that are stored."""
 
 _UNTOLD = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node did not say how")
 
@@ -41,14 +37,14 @@ def report(books: Books, index: int, command: ReportStatus) -> StatusResult:
             index=index,
             code="stale-incarnation",
             message=f"{command.node} is registered with incarnation {entry.incarnation}, not {command.incarnation}",
-            hint="say hello again",
+            hint="reconnect and register again",
         )
     if entry.lost_index:
         return StatusResult(
             index=index,
             code="node-lost",
             message=f"{command.node} was declared lost at index {entry.lost_index}",
-            hint="say hello again",
+            hint="reconnect and register again",
         )
     slot = books.nodes.slot_of[command.node]
     applied = stale = 0
@@ -80,15 +76,14 @@ def report(books: Books, index: int, command: ReportStatus) -> StatusResult:
 
 
 def is_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
-    """Whether a report is newer than the last one that counted: they are repeated, and may overtake each other."""
+    """Return whether a report is newer than the last one applied. Reports may be repeated or reordered."""
     return status.sequence > attempts.sequence[row]
 
 
 def stop_unknown(books: Books, index: int, command: StopUnknown) -> StopsResult:
-    """Write stop records for what runs on a node and is not wanted there.
+    """Write stop records for unknown workloads on a node.
 
-    An attempt that is placed on that node and wanted is left alone: it is in the node's
-    assignments, which is the answer to the agent.
+    An attempt that is placed on that node and still wanted is skipped, because the agent receives it as an assignment.
     """
     slot = books.nodes.slot_of.get(command.node)
     if slot is None:
@@ -122,7 +117,7 @@ def _row_on(books: Books, slot: int, status: AllocationStatus) -> int:
 
 
 def _unknown(books: Books, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int) -> None:
-    """Only what still runs needs a stop; an exit confirms the stop record, if there was one."""
+    """Handle a report about an unknown attempt. If it runs, it needs a stop. If it exited, drop its stop record."""
     key = (status.allocation, status.epoch)
     if status.state == EXITED:
         if books.nodes.stops.drop(slot, key):
@@ -134,7 +129,7 @@ def _unknown(books: Books, slot: int, status: AllocationStatus, unknown: list[tu
 def _contradiction(
     books: Books, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
 ) -> None:
-    """An attempt that is over here but said to run there is unknown, unless the report is an old one."""
+    """Treat an ended attempt that is reported as running as unknown, unless the report is stale."""
     row = books.find(status.allocation, status.epoch)
     if status.state == EXITED or status.sequence > books.attempts.sequence[row]:
         _unknown(books, slot, status, unknown, index)
@@ -154,5 +149,5 @@ def _apply(books: Books, row: int, status: AllocationStatus, index: int, time_ms
 
 
 def _kept(end: Exit | None) -> Exit:
-    """The exit with its free text bounded; without one, lost: never an invented success."""
+    """Truncate the exit's free text. A missing exit counts as lost, never as success."""
     return _UNTOLD if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])

@@ -1,13 +1,10 @@
-"""Applying Reserve: who has waited so long that room is kept for it, and where.
+"""Apply Reserve: reserve nodes for a starving job.
 
-Owns: that choice.  Must not know: what is placed where meanwhile.
+Small allocations take capacity as soon as it is freed, so a gang or a large allocation could wait forever. A job that
+has had no placement for `WAITED_MS` gets the nodes that are closest to fitting it once their batch jobs end. Services
+do not end, so their capacity counts as used.
 
-Small work takes every little room that comes free, so a gang or a large allocation might wait for ever.  A job of which
-nothing was placed for `WAITED_MS`, though something of it could have been, is given nodes on which it fits once the
-batches there have ended: those that lack least.  Services do not end, so their room counts as taken.
-
-The same periodic command expires failure records (`scheduler.state.failures`) and releases incomplete gangs
-(`scheduler.state.ganging`).
+The same periodic command expires failure records and releases incomplete gangs.
 """
 
 from __future__ import annotations
@@ -23,7 +20,6 @@ import numpy as np
 
 from scheduler.commands import Reserve
 from scheduler.engine import filters, gpus
-from scheduler.engine.flights import request_for
 from scheduler.engine.profiles import BUILT_IN, name_of
 from scheduler.errors import JobError
 from scheduler.evaluations import due_ms
@@ -35,17 +31,17 @@ from scheduler.state.jobs import JobRecord
 from scheduler.state.preempting import holding, standing_on
 from scheduler.state.reservations import NOBODYS, Reservation, Seat
 from scheduler.state.results import Change, Result
-from scheduler.state.views import world
+from scheduler.state.views import request_for, world
 
 WAITED_MS: Final = 10_000
 KEPT_MS: Final = 300_000
-"""After that another job that waits has its turn, or other nodes."""
+"""After this long, another starving job may take over the reservation."""
 JOBS_MAX: Final = 256
 KINDS_MAX: Final = 4
-"""Of requests, looked at in a turn: where more wait in vain, the next ones have theirs `TURN_MS` later."""
+"""Equivalence classes examined per pass. The next ones get their turn `TURN_MS` later."""
 TURN_MS: Final = 5_000
 NODES_MAX: Final = 64
-"""Looked at for one reservation, besides one for each allocation: those that lack least."""
+"""Nodes examined for one reservation, plus one per allocation."""
 
 
 def reserve(books: Books, index: int, command: Reserve) -> Result:
@@ -68,7 +64,7 @@ def reserve(books: Books, index: int, command: Reserve) -> Result:
 
 
 def due(books: Books, now_ms: int) -> Reserve | None:
-    """What to propose at `now_ms` (Unix milliseconds), if anything."""
+    """Return the Reserve command to propose at `now_ms` (Unix milliseconds), if any."""
     actions, reservation = list(_gang_actions(books, now_ms)), choose(books, now_ms)  # both may raise JobError
     return Reserve(now_ms) if actions or reservation is not None or books.failures.is_outdated(now_ms) else None
 
@@ -101,7 +97,7 @@ def excluded_nodes(books: Books, job: JobRecord) -> list[int]:
 
 
 def choose(books: Books, time_ms: int) -> Reservation | None:
-    """The reservation that there should be instead of the present one; None: that one is right, or none is."""
+    """Return the reservation that should replace the current one, or None for no change."""
     standing = books.reservations.standing() if books.jobs.waiting else None
     holder, kept = standing or (None, NOBODYS)
     vain = holder is not None and not _will_fit(books, holder, kept)
@@ -121,12 +117,12 @@ def choose(books: Books, time_ms: int) -> Reservation | None:
 
 
 def _kind(job: JobRecord, count: int) -> Hashable:
-    """Jobs of one kind fit on the same nodes."""
+    """Return a key that is equal for jobs that fit on the same nodes."""
     return job.wants, count
 
 
 def _will_fit(books: Books, job: JobRecord, kept: Reservation) -> bool:
-    """Whether a reservation is still good for something: more important work may have come between, and stay."""
+    """Return whether a reservation can still be met. A higher-priority service may have taken its capacity."""
     seats = Counter(seat.slot for seat in kept.seats)
     with books.jobs.guard(job, "reserving capacity"):
         return all(_room(books, job, slot) >= count for slot, count in seats.items())
@@ -135,7 +131,7 @@ def _will_fit(books: Books, job: JobRecord, kept: Reservation) -> bool:
 def starving(
     books: Books, time_ms: int, only: Callable[[JobRecord], bool] | None = None
 ) -> Iterator[tuple[JobRecord, list[int]]]:
-    """Jobs with what of them has to be placed at once; the most important first, then who waits longest."""
+    """Yield starving jobs with the ordinals to place together, by priority and then by waiting time."""
     since_ms = time_ms - WAITED_MS
     jobs, late = books.jobs, list[tuple[int, int, int]]()
     for name in jobs.waiting:  # there may be tens of thousands
@@ -146,7 +142,7 @@ def starving(
     for _, _, number in heapq.nsmallest(JOBS_MAX, late):
         job = jobs.by_number[number]
         if job.number in nominated:
-            continue  # others make room for it already
+            continue  # it is already waiting for victims to exit
         if job.spec.gang and books.has_stopping_member(job):
             continue  # the reservation would cover only part of the gang
         rows = job.newest[job.newest != NONE]
@@ -157,19 +153,19 @@ def starving(
         if any((due_ms(job, books.attempts, ordinal) or 0) > since_ms for ordinal in ordinals):
             continue
         if name_of(books.profiles.chosen, job.spec.profile, job.namespace) not in BUILT_IN:
-            continue  # a plugin may leave out the very nodes that would be kept
+            continue  # a plugin's filter might reject the reserved nodes
         if not books.namespaces.lacks(job.namespace, job.takes, len(ordinals)):
             yield job, ordinals
 
 
 def _began_ms(job: JobRecord) -> int:
-    """When it was submitted, or its present run was due."""
+    """Return when the job was submitted or its current run was due."""
     standing = job.standing
     return standing.run_ms if standing.run_ms > standing.time_ms else standing.time_ms
 
 
 def _seats(books: Books, job: JobRecord, ordinals: list[int], excluded: Sequence[int] = ()) -> tuple[Seat, ...] | None:
-    """Room for all of these, or None."""
+    """Choose nodes for all these allocations, or return None."""
     nodes = world(books, ())
     request = request_for(job, nodes.resources)
     if request.lacks(nodes):
@@ -194,7 +190,7 @@ def _seats(books: Books, job: JobRecord, ordinals: list[int], excluded: Sequence
 
 
 def _room(books: Books, job: JobRecord, slot: int) -> int:
-    """How many of a job's allocations fit on a node once what ends by itself has ended there."""
+    """Return how many of the job's allocations fit on a node once its batch and stopping attempts have ended."""
     attempts, nodes = books.attempts, books.nodes
     left = np.array(nodes.room.sizes[slot])
     devices = np.array(nodes.gpus.free_of(slot))

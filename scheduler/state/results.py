@@ -1,8 +1,4 @@
-"""What applying a command says back.
-
-Owns: one result struct a command, with a stable `code` on refusal and the changes as trace
-events.  Must not know: how they are shown or sent.
-"""
+"""The results of applied commands, with a stable `code` for errors and the changes as trace events."""
 
 from __future__ import annotations
 
@@ -12,11 +8,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 Change = tuple[str, dict[str, Any]]
-"""(kind, fields), ready for ``tracer.emit(kind, **fields)``; kinds job, roll, place, node (DESIGN.md §10)."""
+"""A trace event as (kind, fields), for ``tracer.emit(kind, **fields)``."""
 
 
 class Result(Struct, frozen=True, gc=False, kw_only=True):
-    """Common to all results.  `code` is "" when the command was done."""
+    """The fields of every result. `code` is empty on success."""
 
     index: int
     code: str = ""
@@ -26,21 +22,21 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def traced(self) -> tuple[Change, ...]:
-        """What the trace is told beyond the changes: for those who judge a run, not for those who follow the state."""
+        """Extra trace events for checkers. They are not published to event stream subscribers."""
         return ()
 
     def for_caller(self) -> Result:
-        """Without what the caller's replica applies itself."""
+        """Return the result without the events, which the caller's replica produces itself."""
         return replace(self, changes=())
 
     @property
     def ok(self) -> bool:
-        """Whether the command was not refused as a whole."""
+        """Whether the command succeeded. Individual parts may still have been rejected."""
         return not self.code
 
 
 class NodeResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of RegisterNode, SetNodeState, SetNodeLabels and SetNodeTaints.
+    """The result of a node command.
 
     `outcome`: registered | unchanged | updated | replaced (new sandboxer) | rebooted | ready | cordoned | draining.
     """
@@ -51,10 +47,10 @@ class NodeResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class JobResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of SubmitJob, StopJob and PromoteJob.
+    """The result of SubmitJob, StopJob or PromoteJob.
 
-    A repeated request id gets the first result again: `index` is then the index of the
-    first one and `repeated` is set.  `outcome`: created | replaced | unchanged | stopped | promoted.
+    A repeated request id gets the first result again, with its `index` and with `repeated` set. `outcome`: created |
+    replaced | unchanged | stopped | promoted.
     """
 
     job: str
@@ -64,7 +60,7 @@ class JobResult(Result, frozen=True, gc=False, kw_only=True):
 
 
 class Refusal(Struct, frozen=True, gc=False):
-    """Why one placement of a plan was not booked."""
+    """Why one placement of a plan was rejected."""
 
     allocation: str
     attempt: int
@@ -74,18 +70,18 @@ class Refusal(Struct, frozen=True, gc=False):
 
 
 class PlanResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of Plan.  `placed` are (allocation, attempt, epoch)."""
+    """The result of Plan. `placed` holds (allocation, attempt, epoch)."""
 
     placed: tuple[tuple[str, int, int], ...] = ()
     refused: tuple[Refusal, ...] = ()
 
 
 class StatusResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of ReportStatus.
+    """The result of ReportStatus.
 
-    `unknown` are (allocation, epoch) pairs that this state does not know on that node:
-    what runs there under them needs a committed stop (StopUnknown).  `taken` are the reports
-    that counted, (allocation, epoch, sequence, state), in their order.
+    Attributes:
+        unknown: (allocation, epoch) pairs that the state does not know on that node. They need a StopUnknown.
+        taken: The applied reports as (allocation, epoch, sequence, state), in order.
     """
 
     node: str = ""
@@ -96,67 +92,67 @@ class StatusResult(Result, frozen=True, gc=False, kw_only=True):
 
     @property
     def traced(self) -> tuple[Change, ...]:
-        """One `status` event a command, whatever it reports."""
+        """One `status` event for the whole command."""
         if not self.taken:
             return ()
         return (("status", {"index": self.index, "node": self.node, "reports": self.taken}),)
 
     def for_caller(self) -> StatusResult:
-        """Without what the caller's replica applies itself."""
+        """Return the result without the events, which the caller's replica produces itself."""
         return replace(self, changes=(), taken=())
 
 
 class CollectResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of Collect: the jobs that were forgotten."""
+    """The result of Collect: the removed jobs."""
 
     jobs: tuple[str, ...] = ()
 
 
 class LossResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of NodesLost: the nodes that are lost now, and the others with a code each."""
+    """The result of NodesLost: the nodes declared lost, and an error code for each of the others."""
 
     lost: tuple[str, ...] = ()
     refused: tuple[tuple[str, str], ...] = ()
 
 
 class StopsResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of StopUnknown: the (allocation, epoch) pairs that have a stop record now."""
+    """The result of StopUnknown: the (allocation, epoch) pairs that now have a stop record."""
 
     stops: tuple[tuple[str, int], ...] = ()
 
 
 class OwnersResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of SetOwners: the epoch and owners in force."""
+    """The result of SetOwners: the current epoch and shard owners."""
 
     epoch: int = 0
     owners: tuple[str, ...] = ()
 
 
 class NamespaceResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of SetNamespace and SetProfile.  `outcome`: set | unchanged."""
+    """The result of SetNamespace or SetProfile. `outcome`: set | unchanged."""
 
     namespace: str
     outcome: str = ""
 
 
 class PoolResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of SetPool and RemovePool.  `outcome`: set | removed | unchanged."""
+    """The result of SetPool or RemovePool. `outcome`: set | removed | unchanged."""
 
     pool: str
     outcome: str = ""
 
 
 class SessionResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of OpenSession: the name of the session."""
+    """The result of OpenSession: the session id."""
 
     session: str
     ttl_ms: int = 0
 
 
 class LockResult(Result, frozen=True, gc=False, kw_only=True):
-    """Of AcquireLock and ReleaseLock.
+    """The result of AcquireLock or ReleaseLock.
 
-    `outcome`: held | waiting | released | left (the line).  `token` is that of the grant, 0 if there is none yet.
+    `outcome`: held | waiting | released | left (stopped waiting). `token` is the fencing token, or 0 before a grant.
     """
 
     lock: str

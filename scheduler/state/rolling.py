@@ -1,10 +1,7 @@
-"""Applying RollOut and PromoteJob, and what a job was before.
+"""Apply RollOut and PromoteJob, and keep each job's revision history.
 
-Owns: the revisions that are kept, and carrying out a step of a rollout.
-Must not know: which allocations a step replaces (`scheduler.rollout`), or who asks for one.
-
-A *revision* is a job's specification but for the number of replicas, the priority and the disruption budget.  What
-runs is described by the revision that it was placed as, so a revision is kept as long as something of it lives.
+A revision is a job's specification apart from its replicas, priority and disruption budget. A running attempt is
+described by the revision that it was placed with, so attempts are stopped when their revision leaves the history.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ from msgspec.structs import replace
 from scheduler.commands import PromoteJob, RollOut, Rollout
 from scheduler.differences import differences
 from scheduler.errors import JobError
-from scheduler.jobupdate import READY_S
+from scheduler.jobspec import READY_S
 from scheduler.model import AT_ONCE, ONCE, ResolvedJob, job_id
 from scheduler.rollout import NOTHING, Fleet, Phase, Step, next_step
 from scheduler.state.allocations import IS_STOPPABLE, NONE, RUNNING_CODE, UNKNOWN_CODE
@@ -31,7 +28,7 @@ REVISIONS_KEPT: Final = 10
 
 
 def roll_out(books: Books, index: int, command: RollOut) -> Result:
-    """Take the step that each job's rollout may take at the command's time."""
+    """Advance the rollout of each named job as far as the command's time allows."""
     changes: list[Change] = []
     for named in command.jobs:
         job = books.jobs.get(named.job)
@@ -41,7 +38,7 @@ def roll_out(books: Books, index: int, command: RollOut) -> Result:
 
 
 def promote(books: Books, index: int, command: PromoteJob) -> JobResult:
-    """Let a rollout go on past its canaries."""
+    """Let a rollout continue past its canaries."""
     name = job_id(command.namespace, command.name)
     job = books.jobs.get(name)
     if job is None:
@@ -51,7 +48,8 @@ def promote(books: Books, index: int, command: PromoteJob) -> JobResult:
     if job.version != command.version:
         return JobResult(
             index=index, job=name, version=job.version, code="version-conflict",
-            message=f"{name} is at version {job.version}, not {command.version}", hint="look at it again first",
+            message=f"{name} is at version {job.version}, not {command.version}",
+            hint="read the job again, and retry with its version",
         )  # fmt: skip
     if not job.standing.rolls or job.standing.promoted:
         return JobResult(index=index, job=name, version=job.version, outcome="unchanged")
@@ -63,7 +61,7 @@ def promote(books: Books, index: int, command: PromoteJob) -> JobResult:
 
 
 def terms(job: JobRecord) -> dict[str, int]:
-    """By what the job's rollout is bound, for the trace."""
+    """Return the limits of the job's rollout, for the trace."""
     update = job.spec.update
     return {
         "replicas": job.replicas,
@@ -74,7 +72,7 @@ def terms(job: JobRecord) -> dict[str, int]:
 
 
 def shown(books: Books, job: JobRecord, now_ms: int) -> dict[str, Any]:
-    """How the job's rollout stands, for people; a drain that waits for the job is none."""
+    """Describe the progress of the job's rollout. A drain does not count as a rollout."""
     step = step_of(books, job, now_ms)
     rolls = job.standing.rolls and min(step.updated, step.ready) < job.replicas
     phase = step.phase if rolls else Phase.DONE
@@ -83,15 +81,15 @@ def shown(books: Books, job: JobRecord, now_ms: int) -> dict[str, Any]:
 
 
 def history(books: Books, job: JobRecord) -> list[dict[str, Any]]:
-    """The revisions that are kept, newest first."""
+    """Describe the retained revisions, newest first."""
     revisions = _with_present(books, job)
     return [_told(*pair) for pair in zip(reversed(revisions), [*reversed(revisions[:-1]), None], strict=True)]
 
 
 def _with_present(books: Books, job: JobRecord) -> tuple[Revision, ...]:
-    """All revisions that are known, oldest first; the last one is what the job is now."""
+    """Return the retained revisions, oldest first, followed by the current one."""
     before, standing = books.jobs.revisions.get(job.number) or (), job.standing
-    first = max(job.shape_version, before[-1].last_version + 1 if before else 0)
+    first = max(job.revision_start, before[-1].last_version + 1 if before else 0)
     return *before, Revision(first, job.version, job.spec, standing.time_ms, standing.origin, standing.stable)
 
 
@@ -142,7 +140,7 @@ def _told(revision: Revision, before: Revision | None) -> dict[str, Any]:
 
 
 def step_of(books: Books, job: JobRecord, now_ms: int) -> Step:
-    """What the job's rollout, or the drains under its allocations, would do at `now_ms`."""
+    """Return the next step of the job's rollout, or of drains that affect it, at `now_ms`."""
     if job.stopped or not job.replicas:
         return NOTHING
     began_ms = max(1, job.standing.time_ms) if job.standing.rolls else 0
@@ -154,9 +152,9 @@ def step_of(books: Books, job: JobRecord, now_ms: int) -> Step:
 
 
 def due(books: Books, now_ms: int, numbers: Iterable[int] | None = None) -> tuple[RollOut | None, int | None]:
-    """The command that is worth proposing at `now_ms` (Unix milliseconds), if any, and when to look again.
+    """Return the RollOut command to propose at `now_ms` (Unix milliseconds), if any, and when to check again.
 
-    `numbers` are the jobs to look at, which may be gone; None: all `candidates`.
+    `numbers` selects the jobs, some of which may be gone. None means all `candidates`.
     """
     found: list[Rollout] = []
     times = []
@@ -166,7 +164,7 @@ def due(books: Books, now_ms: int, numbers: Iterable[int] | None = None) -> tupl
             continue
         step = step_of(books, job, now_ms)
         if step.stop and (started_ms := int(_fleet(books, job).since_ms.max(initial=0))) > now_ms:
-            now_ms = started_ms  # this clock is behind the one that stamped it: what runs must not seem yet to begin
+            now_ms = started_ms  # this clock is behind the one that recorded the start
             step = step_of(books, job, now_ms)
         ends = step.phase is Phase.DONE and job.standing.rolls
         if step.stop or ends or (step.phase is Phase.STALLED and _may_go_back(books, job)):
@@ -178,7 +176,7 @@ def due(books: Books, now_ms: int, numbers: Iterable[int] | None = None) -> tupl
 
 
 def candidates(books: Books) -> list[int]:
-    """Jobs whose allocations may have to be replaced: with a rollout, or with something on a node that is drained."""
+    """Return the jobs that have a rollout in progress or an allocation on a draining node."""
     found = dict.fromkeys(books.jobs.rolling)
     for slot in books.nodes.draining:
         found.update(dict.fromkeys(books.attempts.job[row] for row in sorted(books.nodes.rows[slot])))
@@ -186,7 +184,7 @@ def candidates(books: Books) -> list[int]:
 
 
 def advance(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Change]:
-    """Carry out the step of this moment; returns what the trace is told."""
+    """Carry out the job's next rollout step, and return its trace events."""
     if job.quarantine:
         return []
     try:
@@ -209,36 +207,36 @@ def advance(books: Books, job: JobRecord, index: int, time_ms: int) -> list[Chan
 
 
 def replace_allocations(books: Books, job: JobRecord, ordinals: tuple[int, ...], index: int) -> None:
-    """Stop attempts that others are to follow."""
+    """Stop the attempts of these allocations so that they are replaced."""
     books.order_stop_rows(job.newest[list(ordinals)], index)
     for ordinal in ordinals:
-        books.reconsider(job, ordinal)  # what is unknown on a lost node may be replaced at once
+        books.reconsider(job, ordinal)  # an unknown attempt on a lost node may be replaced at once
 
 
 def settle(
     books: Books, job: JobRecord, index: int, time_ms: int, *, before: ResolvedJob | None, same_shape: bool
 ) -> list[Change]:
-    """After a new version: stop what is surplus, begin to replace what is of another shape, queue what is wanted.
+    """Reconcile a job with its new version: stop surplus allocations, replace outdated ones and queue missing ones.
 
     Args:
-        books: where the job is.
-        job: with its new specification.
-        index: of the command.
-        time_ms: of the command, Unix milliseconds.
-        before: the specification that it had; None = the job is new.
-        same_shape: what runs is as the new specification says.
+        store: The state.
+        job: The job, with its new specification.
+        index: The command's log index.
+        time_ms: The command's time in Unix milliseconds.
+        before: The previous specification, or None for a new job.
+        in_place: Whether the running attempts already match the new specification.
     """
     changes: list[Change] = []
     old_replicas = 0 if before is None else before.replicas
     served = before is not None and before.workload.kind == "service"
-    timed = job.spec.timetable != ONCE or (before is not None and before.timetable != ONCE)
+    timed = job.spec.cron != ONCE or (before is not None and before.cron != ONCE)
     books.order_stops(job, job.replicas, index)
     if before is not None and before.priority != job.spec.priority:
         books.rank(job)
     if not same_shape:
         if job.standing.rolls:
             changes = advance(books, job, index, time_ms)
-        elif job.spec.timetable == ONCE or served:  # else the next run is of the new shape
+        elif job.spec.cron == ONCE or served:  # otherwise the next periodic run uses the new specification
             books.order_stops(job, 0, index)
     for ordinal in books.idle(job, job.replicas, len(job.newest)):
         books.forget(job, ordinal)
@@ -254,33 +252,32 @@ def settle(
 
 
 def shape(spec: ResolvedJob) -> ResolvedJob:
-    """A specification without what running attempts need not be stopped for."""
+    """Return the specification without the fields that can change without restarting attempts."""
     return replace(
         spec,
         replicas=0,
         priority=0,
         update=AT_ONCE,
         preemption="PreemptLowerPriority",
-        timetable=ONCE,
+        cron=ONCE,
         profile="",
         available_min=0,
     )
 
 
 def revise(books: Books, job: JobRecord, spec: ResolvedJob, index: int, time_ms: int, *, origin: int = 0) -> None:
-    """Make `spec` the job's next version and present revision, for the caller to save; what runs is not touched yet.
+    """Make `spec` the job's next version and current revision. The caller saves and reconciles the job.
 
-    The revision before is kept, unless it was the same and the job only starts again.  Of old ones the newest
-    `REVISIONS_KEPT` stay; what still runs of one that goes is stopped, since nothing could say any more what it is.
+    The previous revision is archived, unless the job only restarts with the same specification.
     """
     rolls = job.version > 0 and not job.stopped and bool(spec.update.unavailable_max)
-    changed = job.version > 0 and (shape(job.spec) != shape(spec) or job.spec.timetable != spec.timetable)
+    changed = job.version > 0 and (shape(job.spec) != shape(spec) or job.spec.cron != spec.cron)
     if changed:
         keep(books, job, index)
     job.version += 1
     books.nominations.drop_all(job.number)
     job.put(spec)
-    job.shape_version = job.version
+    job.revision_start = job.version
     before = job.standing
     job.standing = Standing(
         time_ms,
@@ -288,7 +285,7 @@ def revise(books: Books, job: JobRecord, spec: ResolvedJob, index: int, time_ms:
         rolls,
         promoted=origin > 0,  # nobody is there to promote the canaries of an automatic rollback
         run_ms=before.run_ms,
-        cursor_ms=0 if spec.timetable == ONCE else max(before.cursor_ms, time_ms),
+        cursor_ms=0 if spec.cron == ONCE else max(before.cursor_ms, time_ms),
         recent_runs_ms=before.recent_runs_ms,
         stable=before.stable and not changed,
     )
@@ -297,7 +294,7 @@ def revise(books: Books, job: JobRecord, spec: ResolvedJob, index: int, time_ms:
 
 
 def _adopt(books: Books, job: JobRecord) -> None:
-    """What runs of an earlier revision that was just the same is of the present one: going back restarts no more."""
+    """Assign attempts of an identical earlier revision to the current one, so that a rollback does not restart them."""
     revisions = books.jobs.revisions.get(job.number)
     if not revisions:
         return
@@ -317,11 +314,11 @@ def _fleet(books: Books, job: JobRecord) -> Fleet:
     attempts = books.attempts
     codes = attempts.states(rows)
     wanted, unknown = IS_STOPPABLE[codes], codes == UNKNOWN_CODE
-    if np.count_nonzero(unknown):  # what is yet to be told of would go as one that does not run, and probably does
+    if np.count_nonzero(unknown):  # an unreported attempt probably runs, so do not replace it as if it were down
         wanted |= unknown & (attempts.stop_index.gather(rows) == 0) & ~attempts.untold(rows)
     old, leaving = np.zeros(job.replicas, dtype=bool), np.zeros(job.replicas, dtype=bool)
     since_ms = np.zeros(job.replicas, dtype=np.int64)
-    old[tried] = wanted & (attempts.version.gather(rows) < job.shape_version)
+    old[tried] = wanted & (attempts.version.gather(rows) < job.revision_start)
     since_ms[tried] = np.where(codes == RUNNING_CODE, np.maximum(attempts.started_ms.gather(rows), 1), 0)
     if books.nodes.draining and job.spec.workload.kind == "service":
         drained = np.zeros(len(books.nodes), dtype=bool)
@@ -331,7 +328,7 @@ def _fleet(books: Books, job: JobRecord) -> Fleet:
 
 
 def _may_go_back(books: Books, job: JobRecord) -> bool:
-    """Once: a revision that the cluster itself went back to is not left by itself."""
+    """Return whether to roll back automatically. An automatic rollback is never rolled back in turn."""
     return job.spec.update.auto_rollback and not job.standing.origin and rollback_target(books, job) is not None
 
 
@@ -350,7 +347,7 @@ def rollback_target(books: Books, job: JobRecord) -> Revision | None:
 
 
 def earlier(books: Books, job: JobRecord, version: int | None) -> ResolvedJob | None:
-    """An earlier revision (None: the last one) in the job's present size, with its present priority and budget."""
+    """Return an earlier revision (by default the last) with the job's current replicas, priority and budget."""
     for revision in reversed(books.jobs.revisions.get(job.number) or ()):
         if version is None or revision.version <= version <= revision.last_version:
             now = job.spec
@@ -359,7 +356,7 @@ def earlier(books: Books, job: JobRecord, version: int | None) -> ResolvedJob | 
 
 
 def again(books: Books, job: JobRecord, version: int | None) -> ResolvedJob | None:
-    """`earlier`, replaced in the job's present way: how many may be away was worked out for its present size."""
+    """Like `earlier_spec`, but keep the current update strategy, which was computed for the current replicas."""
     spec, now = earlier(books, job, version), job.spec
     return spec if spec is None or spec.workload.kind != now.workload.kind else replace(spec, update=now.update)
 

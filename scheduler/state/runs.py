@@ -1,11 +1,3 @@
-"""Applying StartRuns: jobs that run by the clock.
-
-Owns: what happens to a job when its time has come.  Must not know: when that is (`scheduler.timetable`).
-
-A run is all allocations of the job, each tried until it has succeeded or used up its `backoffLimit`, like those of a
-batch that runs once.  What is of an earlier run counts no more.
-"""
-
 from __future__ import annotations
 
 from itertools import chain
@@ -32,7 +24,10 @@ def must_rewind(cursor_ms: int, now_ms: int) -> bool:
 
 
 def start_runs(books: Books, index: int, command: StartRuns) -> Result:
-    """Begin those that are still due; a repeated command changes nothing."""
+    """Apply StartRuns: start the periodic runs that are still due. A repeated command changes nothing.
+
+    A run executes all allocations of the job like a batch job. Attempts of earlier runs no longer count.
+    """
     changes: list[Change] = []
     for run in command.runs:
         job = books.jobs.get(run.job)
@@ -48,7 +43,7 @@ def start_runs(books: Books, index: int, command: StartRuns) -> Result:
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
-    waits = job.spec.timetable != ONCE and not job.stopped and not job.quarantine
+    waits = job.spec.cron != ONCE and not job.stopped and not job.quarantine
     cursor_ms = job.standing.cursor_ms
     moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
     return waits and job.version == run.version and moves
@@ -63,7 +58,7 @@ def _has_pending(books: Books, job: JobRecord, now_ms: int) -> bool:
 
 def _start(books: Books, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
     goes_on = job.live > 0 or _has_pending(books, job, now_ms)
-    leaves_out = goes_on and job.spec.timetable.overlap == "Forbid"
+    leaves_out = goes_on and job.spec.cron.overlap == "Forbid"
     job.standing = replace(
         job.standing,
         run_ms=run.due_ms,

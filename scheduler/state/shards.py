@@ -1,10 +1,7 @@
-"""Who owns which arcs of the ring: replicated, and what follows from it for nodes and jobs.
+"""The replicated assignment of hash ring shards to replicas.
 
-Owns: the history of owner sets, applying SetOwners, and the owner of a node or job at an epoch.
-Must not know: who is alive, or how placement uses the owners.
-
-Nothing is kept a node: its owner follows from the owner set and its name.  `epoch` 0 is the time
-before the first SetOwners, when nobody owns anything.
+The owner of a node or job follows from its name and the set of owners, so nothing is stored per node. Epoch 0 is the
+time before the first SetOwners, when there are no owners.
 """
 
 from __future__ import annotations
@@ -24,19 +21,19 @@ from scheduler.state.results import OwnersResult
 OWNERS_MAX: Final = 64
 KEYS_KEPT: Final = 200_000
 PROBES: Final = tuple(f"probe-{number}" for number in range(32))
-"""Keys whose owners the trace is told with every change: whoever judges a run sees from them which arcs moved."""
+"""Sample keys whose owners are traced with every change, so that checkers can see which shards moved."""
 
 Flags = NDArray[np.bool_]
 
 
 class ShardTable:
-    """The owner sets and, derived from the newest, caches for many nodes."""
+    """The history of owner sets, with caches for the current one."""
 
     def __init__(self) -> None:
         self.history: tuple[Assigned, ...] = ()
-        """Oldest first, the newest is in force; at most `HISTORY_MAX`."""
+        """Oldest first, at most `HISTORY_MAX`. The last is current."""
         self.epoch = 0
-        """Epoch of the owners in force; 0 = nobody owns anything yet."""
+        """The current epoch, or 0 before the first assignment."""
         self._owner_of: dict[str, str | None] = {}
         self._positions: Int64s = np.zeros(0, dtype=np.int64)
         self._numbers: tuple[int, Int64s] = (-1, self._positions)
@@ -44,16 +41,16 @@ class ShardTable:
 
     @property
     def owners(self) -> tuple[str, ...]:
-        """Replicas that own arcs now, sorted."""
+        """The replicas that currently own shards, sorted."""
         return self.history[-1].owners if self.history else ()
 
     @property
     def ring(self) -> Ring:
-        """The ring in force."""
+        """The current hash ring."""
         return ring_of(self.owners)
 
     def put(self, history: Sequence[Assigned]) -> None:
-        """Take a history over, as committed or as read from a snapshot."""
+        """Replace the history."""
         self.history = tuple(history[-HISTORY_MAX:])
         self.epoch = self.history[-1].epoch if self.history else 0
         self._owner_of.clear()
@@ -61,7 +58,7 @@ class ShardTable:
         self._own.clear()
 
     def owner(self, key: str) -> str | None:
-        """The replica that a node (by id) or a job (``namespace/name``) belongs to."""
+        """Return the replica that owns a node (by id) or a job (``namespace/name``)."""
         found = self._owner_of.get(key, "")
         if found == "":
             if len(self._owner_of) >= KEYS_KEPT:
@@ -70,15 +67,15 @@ class ShardTable:
         return found
 
     def owners_at(self, epoch: int) -> tuple[str, ...] | None:
-        """Who owned arcs at that epoch; None when that is too long ago to tell."""
+        """Return the owners at an epoch, or None if it is no longer in the history."""
         if epoch == 0 and (not self.history or self.history[0].epoch == 1):
             return ()
         return next((assigned.owners for assigned in self.history if assigned.epoch == epoch), None)
 
     def owned_by(self, replica: str, names: Sequence[str]) -> Flags:
-        """Which nodes are the replica's: the same array as long as none changes hands.
+        """Return a mask of the replica's nodes. The same array is returned until ownership changes.
 
-        `names` are the nodes by slot: only ever added to.
+        `names` lists the nodes by slot and is append-only.
         """
         epoch, numbers = self._numbers
         if epoch != self.epoch or len(numbers) != len(names):
@@ -94,7 +91,9 @@ class ShardTable:
         return self._own[replica]
 
     def moved_since(self, node: str, epoch: int) -> bool:
-        """Whether the node has changed owners after `epoch`; yes, when that is too long ago to tell."""
+        """Return whether the node changed owners after `epoch`. Assume so if the history does not reach back that
+        far.
+        """
         if epoch >= self.epoch:
             return False
         since = [assigned.owners for assigned in self.history if assigned.epoch > epoch]
@@ -107,18 +106,18 @@ class ShardTable:
         return len(dict.fromkeys(ring_of(owners).owner(node) for owners in (before, *since))) > 1
 
     def sections(self) -> dict[str, Section]:
-        """What of this is replicated: the history."""
+        """Return the replicated sections."""
         return {"shards/history": Value(tuple[Assigned, ...], lambda: self.history, self.put)}
 
 
 def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResult:
-    """Put a new owner set in force, unless another one came first."""
+    """Install a new set of owners, unless another change came first."""
     owners = tuple(sorted(dict.fromkeys(command.owners)))
     if command.epoch != shards.epoch + 1:
         return OwnersResult(
             index=index, epoch=shards.epoch, code="stale-epoch",
             message=f"epoch {command.epoch} does not follow {shards.epoch}",
-            hint="decide again from the present owners",
+            hint="read the current owners and retry",
         )  # fmt: skip
     if not 0 < len(owners) <= OWNERS_MAX:
         return OwnersResult(

@@ -1,16 +1,13 @@
-"""The state as bytes, and back.
+"""Serialize the state to a snapshot, and restore it.
 
-Owns: the format of a frozen state, its version and its digest.  Must not know: files, threads, or
-what a section holds.
+A snapshot is a stream of frames, each a 4-byte little-endian length and a MessagePack array:
 
-A stream of frames, each a 4-byte little-endian length and a MessagePack array:
-  head   [format, index, term, [[section, pages], ...]]
-  pages  each [packed content], in the order of the head
-  tail   [digest]
-The digest is over index, term, and the name and page digests of each section: the one that `State.digest`
-gives, so a state that was read back can be compared with the one that was frozen, and replicas with each
-other.  A section that is not in the stream stays empty (an older program wrote it); one that is not
-known here is refused, since dropping it would lose state.
+- head: [format, index, term, [[section, pages], ...]]
+- one frame per page, in the order of the head: [compressed content]
+- tail: [digest]
+
+The digest covers the index, the term and each section's name and page digests. A section that is missing from the
+stream stays empty. An unknown section is an error, since dropping it would lose state.
 """
 
 from __future__ import annotations
@@ -29,10 +26,10 @@ from scheduler.state.paged import PAGE_BYTES_MAX, Page, unpacked
 from scheduler.state.rebuild import rebuild
 
 FORMAT: Final = 5
-"""Of the stream, and of what the digest is over: whatever changes the bytes of a page is another format."""
+"""The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
 LATER: Final = ("nodes/removed", "moves/rows", "jobs/quarantined")
-"""Sections that older programs refuse: left out while they are empty, so that all replicas understand each other."""
+"""Sections that are omitted while empty, so that older versions, which reject them, can still read the snapshot."""
 _LENGTH_BYTES: Final = 4
 _FRAME_BYTES_MAX: Final = PAGE_BYTES_MAX
 
@@ -41,7 +38,7 @@ Sections = tuple[tuple[str, Sequence[Page]], ...]
 
 
 class Head(Struct, frozen=True, array_like=True):
-    """What follows; anything of a later format is read no further than the first field."""
+    """The first frame. For a newer format, only the first field is read."""
 
     format: int
     index: int
@@ -51,7 +48,7 @@ class Head(Struct, frozen=True, array_like=True):
 
 
 class Tail(Struct, frozen=True, array_like=True):
-    """The end of a whole stream."""
+    """The last frame."""
 
     digest: str
 
@@ -62,9 +59,9 @@ _tail_decoder = msgspec.msgpack.Decoder(Tail)
 
 
 class FrozenState:
-    """The state at one index, held still; satisfies `raft.protocols.Frozen`.
+    """An immutable snapshot of the state at one log index. Implements Raft's frozen state protocol.
 
-    Everything here may be called in another thread, beside commands that are applied.
+    Its methods may run in another thread while commands are applied.
     """
 
     def __init__(self, index: int, term: int, books: Books) -> None:
@@ -75,9 +72,9 @@ class FrozenState:
         self._sum: str | None = None
 
     def digest(self) -> str:
-        """How it was worked out, a colon, and 32 hexadecimal digits over everything replicated.
+        """Return ``scheme:hash``, where the hash is 32 hex digits over all replicated data.
 
-        States are compared between replicas whose programs cut and encode them in the same way, and only between those.
+        The scheme identifies the format and the sections. Only digests with the same scheme are comparable.
         """
         way = blake2b(f"{FORMAT}".encode(), digest_size=4)
         for name, _ in self._sections:
@@ -90,7 +87,7 @@ class FrozenState:
         return self._sum
 
     def chunks(self) -> Iterator[bytes]:
-        """The stream, about `CHUNK_BYTES` at a time; a page's work at a time between two chunks."""
+        """Yield the stream in chunks of about `CHUNK_BYTES`."""
         pending = bytearray()
         for frame in self._frames():
             pending += len(frame).to_bytes(_LENGTH_BYTES, "little")
@@ -101,7 +98,7 @@ class FrozenState:
         yield bytes(pending)
 
     def release(self) -> None:
-        """Let go of the pages."""
+        """Release the pages."""
         self._sections = ()
 
     def _frames(self) -> Iterator[bytes]:
@@ -115,16 +112,16 @@ class FrozenState:
 
 
 def thaw(index: int, term: int, chunks: Iterable[bytes]) -> Books:
-    """Read a stream back.
+    """Restore a store from a snapshot stream.
 
     Args:
-        index: the log index that the stream must be of.
-        term: its term.
-        chunks: the stream, cut anywhere.
+        index: The expected log index.
+        term: The expected term.
+        chunks: The stream, split at any points.
 
     Raises:
-        ValueError: this is no such state, or it is damaged.
-        SnapshotTooNew: a newer program wrote it.
+        ValueError: The stream is corrupt or has another index or term.
+        SnapshotTooNew: A newer version wrote it.
     """
     frames = _cut(chunks)
     try:
@@ -138,14 +135,14 @@ def thaw(index: int, term: int, chunks: Iterable[bytes]) -> Books:
             raise ValueError("something follows the end of the state")
         rebuild(books, index)
     except UNREADABLE as error:
-        raise ValueError(f"this is no state: {error}") from None
+        raise ValueError(f"invalid snapshot: {error}") from None
     sections = books.sections()
     found: Sections = tuple((name, sections[name].freeze()) for name, _ in head.sections)
     if _digest(index, term, found) != tail.digest:
         raise ValueError("the state does not have the digest that it was frozen with")
     if head.format < FORMAT:
         for section in sections.values():
-            section.encode_anew()  # replicas compare what they would write, not what they have read
+            section.encode_anew()  # replicas compare what they would write, not what they read
     return books
 
 
@@ -162,8 +159,8 @@ def _head(frame: bytes) -> Head:
     version = msgspec.msgpack.decode(frame)
     if isinstance(version, list) and version and isinstance(version[0], int) and version[0] > FORMAT:
         raise SnapshotTooNew(
-            f"the snapshot has format {version[0]}, this program knows {FORMAT}",
-            hint="use the program that wrote it, or a newer one",
+            f"the snapshot has format {version[0]}, this version supports {FORMAT}",
+            hint="use the version that wrote it, or a newer one",
         )
     return _head_decoder.decode(frame)
 
@@ -174,8 +171,8 @@ def _load(books: Books, head: Head, frames: Iterator[bytes]) -> None:
         section = sections.get(name)
         if section is None:
             raise SnapshotTooNew(
-                f"the snapshot holds {name!r}, which this program does not know",
-                hint="use the program that wrote it, or a newer one",
+                f"the snapshot holds {name!r}, which this version does not know",
+                hint="use the version that wrote it, or a newer one",
             )
         for _ in range(pages):
             (packed,) = _page_decoder.decode(_next(frames))
@@ -190,7 +187,7 @@ def _next(frames: Iterator[bytes]) -> bytes:
 
 
 def _cut(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """The frames of a stream."""
+    """Split a stream into frames."""
     pending = bytearray()
     for chunk in chunks:
         pending += chunk

@@ -1,8 +1,6 @@
-"""The replicated state: committed commands in, results out.
+"""The finite state machine (FSM) that applies committed commands and answers queries.
 
-Owns: the order of application, decoding, the digest.  Must not know: consensus, time, the
-network, or who reads the views.  `apply` is pure in the sense that matters here: the same
-commands at the same indexes give the same results and the same digest on every replica.
+`apply` is deterministic: the same commands at the same indexes give the same results and digest on every replica.
 """
 
 from __future__ import annotations
@@ -15,8 +13,8 @@ from msgspec.structs import replace
 from raft.messages import UNREADABLE
 from scheduler import commands
 from scheduler.commands import Command
-from scheduler.engine.profiles import BUILT_IN, Profile
-from scheduler.engine.world import World
+from scheduler.engine.profiles import BUILT_IN
+from scheduler.engine.world import Profile, World
 from scheduler.evaluations import next_attempt
 from scheduler.model import ResolvedJob
 from scheduler.session import Assignment, StopOrder
@@ -51,10 +49,10 @@ from scheduler.state.snapshot import FrozenState, thaw
 
 
 class State:
-    """Everything that is replicated.  `index` and `term` are those of the last applied entry.
+    """The replicated state. `index` and `term` are those of the last applied entry.
 
     Args:
-        profiles: by which this replica can place (`scheduler.engine.profiles`); what is applied does not depend on it.
+        profiles: The scoring profiles available on this replica. They do not affect `apply`.
     """
 
     def __init__(self, profiles: Mapping[str, Profile] = BUILT_IN) -> None:
@@ -68,16 +66,15 @@ class State:
         """Apply one COMMAND entry.
 
         Args:
-            index: log index, higher than any applied before.
-            term: the entry's term.
-            data: an encoded `commands.Envelope`.
+            index: The log index, which must be higher than any applied before.
+            term: The entry's term.
+            data: An encoded command envelope.
 
         Returns:
-            The command's result; `Result.changes` are trace events.  Data that is no
-            command gives code ``bad-command`` and changes nothing, the same everywhere.
+            The command's result. Undecodable data changes nothing and gives the code ``bad-command``.
 
         Raises:
-            CommandTooNew: the command's version is newer than this program; the replica must stop.
+            CommandTooNew: The command needs a newer version. The replica must stop.
         """
         self._check_order(index, term)
         try:
@@ -96,7 +93,7 @@ class State:
         return result
 
     def advance(self, index: int, term: int) -> None:
-        """Pass an entry that holds no command (a leader's first entry, a configuration)."""
+        """Move past an entry without a command, such as a leader's no-op or a configuration change."""
         self._check_order(index, term)
         self.index, self.term = index, term
 
@@ -167,7 +164,7 @@ class State:
         assert_never(command)
 
     def _asked(self, index: int, once: commands.Once) -> Result:
-        """Carry out a session's request: locks are had by sessions, everything else by anybody."""
+        """Apply a session's request. Lock commands need the session id, and all others are applied as usual."""
         match once.command:
             case commands.AcquireLock():
                 return locks.acquire(self.books.locks, index, once.session, once.command)
@@ -176,32 +173,32 @@ class State:
         return self._apply(index, once.command)
 
     def freeze(self) -> FrozenState:
-        """The state as it is now, held still; O(pages)."""
+        """Return an immutable snapshot in O(pages)."""
         return FrozenState(self.index, self.term, self.books)
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
-        """Become the state that was frozen at `index`; on an error nothing is changed.
+        """Replace the state with the snapshot taken at `index`. On an error, nothing changes.
 
         Raises:
-            ValueError: `chunks` are no whole state of that index and term.
-            SnapshotTooNew: a newer program wrote them.
+            ValueError: `chunks` is not a complete snapshot with that index and term.
+            SnapshotTooNew: A newer version wrote it.
         """
         self.books = thaw(index, term, chunks)
         self.index, self.term = index, term
         self._digest = None
 
     def digest(self) -> str:
-        """32 hexadecimal digits over everything replicated; pages unchanged since the last one cost nothing."""
+        """Return the digest of all replicated data. Only pages that changed since the last call are hashed."""
         if self._digest is None or self._digest[0] != self.index:
             self._digest = (self.index, self.freeze().digest())
         return self._digest[1]
 
     def world(self, absent: Sequence[str] = (), owner: str = "") -> World:
-        """The nodes as placement sees them; `absent` have no live session, those of `owner` are looked at first."""
+        """Return the nodes as placement sees them. `absent` nodes have no session, and `owner`'s are preferred."""
         return replace(views.world(self.books, absent, owner), profiles=self.profiles)
 
     def nominations(self) -> dict[tuple[str, int], commands.Placement]:
-        """(allocation, attempt) → the node on which room is being made for it."""
+        """Return the valid nominations as placements, by (allocation, attempt)."""
         found = {}
         for job, each in preempting.holding(self.books) if len(self.books.nominations) else ():
             allocation, attempt = job.allocation(each.ordinal), next_attempt(self, job, each.ordinal)
@@ -220,23 +217,23 @@ class State:
         return sorted(nodes.names[slot] for slot in slots if nodes.slot_of.get(nodes.names[slot]) == slot)
 
     def job_version(self, job: str) -> int:
-        """The job's version, 0 when there is no such job."""
+        """Return the job's version, or 0 if it does not exist."""
         record = self.books.jobs.get(job)
         return 0 if record is None else record.version
 
     def job_state(self, job: str) -> str | None:
-        """One word for the job (`lifecycle.JobState`), without listing its allocations."""
+        """Return the job's `JobState` value, or None if it does not exist."""
         record = self.books.jobs.get(job)
         return None if record is None else views.state_of(self.books, record, views.counts(self.books, record))
 
     def registration(self, node: str) -> Registration | None:
-        """What is committed about a node."""
+        """Return the node's registration, if any."""
         return self.books.nodes.entry(node)
 
     def jobs(self, namespace: str = "") -> Iterator[dict[str, Any]]:
-        """All jobs, or those of a namespace, without their allocations, by name.
+        """Yield summaries of all jobs, or of one namespace's, by name.
 
-        Each is as it is when it is asked for, if it is still there.
+        Each job is read when it is yielded. Jobs removed in the meantime are skipped.
         """
         prefix = f"{namespace}/" if namespace else ""
         for name in sorted(name for name in self.books.jobs.by_id if name.startswith(prefix)):
@@ -244,63 +241,63 @@ class State:
                 yield views.job_summary(self.books, job)
 
     def job(self, job: str) -> dict[str, Any] | None:
-        """One job (``namespace/name``) with its allocations, or None."""
+        """Describe a job (``namespace/name``) with its allocations, or return None."""
         record = self.books.jobs.get(job)
         return None if record is None else views.job_detail(self.books, record)
 
     def job_head(self, job: str) -> dict[str, Any] | None:
-        """One job without its allocations, or None."""
+        """Describe a job without its allocations, or return None."""
         record = self.books.jobs.get(job)
         return None if record is None else views.job_head(self.books, record)
 
     def rollout(self, job: str, now_ms: int) -> dict[str, Any]:
-        """How the rollout of a job that exists stands at `now_ms` (Unix milliseconds)."""
+        """Describe the rollout of an existing job at `now_ms` (Unix milliseconds)."""
         return rolling.shown(self.books, self.books.jobs.by_id[job], now_ms)
 
     def history(self, job: str) -> list[dict[str, Any]] | None:
-        """The revisions of a job, newest first, or None."""
+        """Describe a job's revisions, newest first, or return None."""
         record = self.books.jobs.get(job)
         return None if record is None else rolling.history(self.books, record)
 
     def revision(self, job: str, version: int | None) -> ResolvedJob | None:
-        """What a job was at a version that is kept (None: before the present revision), to be submitted again."""
+        """Return the specification for a rollback to a retained version, by default the previous revision."""
         record = self.books.jobs.get(job)
         return None if record is None else rolling.again(self.books, record, version)
 
     def listing(self, job: str) -> listing.Listing:
-        """The allocations of a job that exists."""
+        """Return the allocations of an existing job."""
         return listing.Listing(self.books, self.books.jobs.by_id[job])
 
     def allocation(self, allocation: str) -> dict[str, Any] | None:
-        """One allocation (``namespace/name.index``) by its newest attempt, or None."""
+        """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
         return listing.allocation(self.books, allocation)
 
     def nodes(self) -> Iterator[dict[str, Any]]:
-        """All nodes by id: each as it is when it is asked for, if it is still there."""
+        """Yield summaries of all nodes by id. Each node is read when it is yielded."""
         for name in sorted(self.books.nodes.slot_of):
             if (slot := self.books.nodes.slot_of.get(name)) is not None:
                 yield views.node(self.books, slot)
 
     def node(self, node: str) -> dict[str, Any] | None:
-        """One node with the ids of what is on it, or None."""
+        """Describe a node with its allocations, or return None."""
         slot = self.books.nodes.slot_of.get(node)
         return None if slot is None else views.node_detail(self.books, slot)
 
     def desired_for(self, node: str) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
-        """What the node shall run and what it has to stop; both empty for an unknown node."""
+        """Return the node's assignments and stop orders. Both are empty for an unknown node."""
         slot = self.books.nodes.slot_of.get(node)
         return ((), ()) if slot is None else views.desired(self.books, slot)
 
     def unsure_on(self, node: str) -> tuple[tuple[str, int], ...]:
-        """(allocation, epoch) of the attempts on the node that it has not told of since it came back."""
+        """Return (allocation, epoch) for the attempts that a returned node has not reported yet."""
         slot = self.books.nodes.slot_of.get(node)
         return () if slot is None else losses.unsure(self.books, slot)
 
     def stop_grace_s(self, node: str) -> int | None:
-        """The largest stop grace among the node's `stop` workloads; None when it holds none."""
+        """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""
         slot = self.books.nodes.slot_of.get(node)
         return None if slot is None else losses.stop_grace_s(self.books, slot)
 
     def changed_nodes(self, since_index: int) -> list[str]:
-        """Nodes whose desired set or registration changed after `since_index`; O(changed)."""
+        """Return the nodes whose assignments or registration changed after `since_index`, in O(result)."""
         return self.books.nodes.changed_since(since_index)

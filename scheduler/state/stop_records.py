@@ -1,8 +1,3 @@
-"""Stop records for work that no attempt of this state stands for.
-
-Owns: (allocation, epoch) → index of the stop record, by node slot.  Must not know: nodes or jobs.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -14,25 +9,25 @@ Key = tuple[str, int]
 
 
 class StopRecords:
-    """All of them; a node's own are one immutable value."""
+    """Stop orders for workloads that run on a node but match no attempt in the state."""
 
     def __init__(self) -> None:
         self.pages: Objects[tuple[tuple[str, int, int], ...]] = Objects(tuple[tuple[str, int, int], ...])
         """By slot: (allocation, epoch, index)."""
 
     def of(self, slot: int) -> dict[Key, int]:
-        """A node's records, oldest first."""
+        """Return a node's records as key -> log index, oldest first."""
         return {(allocation, epoch): index for allocation, epoch, index in self.pages.get(slot, ())}
 
     def add(self, slot: int, keys: Iterable[Key], index: int) -> None:
-        """Write records at `index`; one that is there already keeps its own."""
+        """Add records at `index`. Existing records keep their index."""
         records = self.of(slot)
         for key in keys:
             records.setdefault(key, index)
         self._put(slot, records)
 
     def drop(self, slot: int, key: Key) -> bool:
-        """Remove a record; whether there was one."""
+        """Remove a record, and return whether it existed."""
         records = self.of(slot)
         if records.pop(key, None) is None:
             return False

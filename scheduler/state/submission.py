@@ -1,11 +1,8 @@
-"""Applying SubmitJob, StopJob and QuarantineJob.
+"""Apply job commands: submit, stop, quarantine and start periodic runs.
 
-Owns: request ids, compare-and-set on the version, and what a new specification does to the
-attempts of the one before.  Must not know: placement.
-
-A change of anything but `replicas`, `priority`, the disruption budget, the schedule and the way of updating is a new
-*shape*, the next revision: its rollout stops live attempts (`scheduler.state.rolling`), and each allocation is placed
-anew once its node reported the exit.  Another schedule is the next revision too, and stops nothing.
+Changes to `replicas`, `priority`, the disruption budget or the update strategy take effect in place. A new schedule
+creates a revision but stops nothing. Most other changes create a revision whose rollout replaces the live attempts
+(`scheduler.state.apply.deployment`).
 """
 
 from __future__ import annotations
@@ -58,7 +55,7 @@ def submit(books: Books, index: int, command: SubmitJob) -> JobResult:
 
 
 def stop(books: Books, index: int, command: StopJob) -> JobResult:
-    """Stop a job: a stop record for every live attempt."""
+    """Stop a job and order all its live attempts to stop."""
     name = job_id(command.namespace, command.name)
     digest = _digest("stop", [name])
     job = books.jobs.get(name)
@@ -76,7 +73,7 @@ def stop(books: Books, index: int, command: StopJob) -> JobResult:
         if job.quarantine:
             books.jobs.set_quarantine(job, "")
         books.nominations.drop_all(job.number)
-        job.standing = replace(job.standing, rolls=False)  # else the leader would ask for its next step for ever
+        job.standing = replace(job.standing, rolls=False)  # otherwise the leader would propose rollout steps forever
         job.waiting.clear()
         books.jobs.note_waiting(job)
         books.order_stops(job, 0, index)
@@ -103,15 +100,15 @@ def can_quarantine(books: Books, job: JobRecord) -> bool:
 
 
 def _put(books: Books, job: JobRecord, command: SubmitJob, index: int, *, created: bool) -> list[Change]:
-    """Make the specification the job's next version; returns what its rollout did at once."""
+    """Make the specification the job's next version, and return the trace events of its first rollout step."""
     spec, before = command.job, None if created else job.spec
     same_shape = not created and not job.stopped and rolling.shape(job.spec) == rolling.shape(spec)
     same_shape = same_shape and not job.gang_failed  # any change restarts a failed gang as a whole
-    run_waits = before is not None and before.timetable != ONCE and len(job.waiting) == job.replicas > 0
+    run_waits = before is not None and before.cron != ONCE and len(job.waiting) == job.replicas > 0
     job.submitted_index, job.submitted_ms = index, command.time_ms
     books.jobs.replicas_total += spec.replicas - (0 if before is None else before.replicas)
     if same_shape:
-        if job.spec.timetable != spec.timetable:
+        if job.spec.cron != spec.cron:
             rolling.keep(books, job, index)
             cursor_ms = max(job.standing.cursor_ms, command.time_ms)  # earlier times of a new schedule were not missed
             job.standing = replace(job.standing, time_ms=command.time_ms, cursor_ms=cursor_ms)
@@ -119,7 +116,8 @@ def _put(books: Books, job: JobRecord, command: SubmitJob, index: int, *, create
         job.put(spec)
     else:
         rolling.revise(books, job, spec, index, command.time_ms)
-    if run_waits and spec.timetable != ONCE:  # perhaps for this very change: it begins anew, by the new file
+    # the pending run may need this very change, so restart it with the new specification
+    if run_waits and spec.cron != ONCE:
         job.standing = replace(job.standing, run_index=index)
     return rolling.settle(books, job, index, command.time_ms, before=before, same_shape=same_shape)
 
@@ -138,7 +136,7 @@ def _granted(
         **({"together": job.replicas} if job.spec.gang and not job.stopped else {}),
         **({"stays_s": job.spec.stays_s} if job.spec.stays_s else {}),
         **({"grace_s": job.spec.workload.grace_s} if job.spec.workload.grace_s else {}),
-        **({"overlap": job.spec.timetable.overlap} if job.spec.timetable != ONCE else {}),
+        **({"overlap": job.spec.cron.overlap} if job.spec.cron != ONCE else {}),
         **({"rolls": rolling.terms(job)} if job.standing.rolls else {}),
     })  # fmt: skip
     return JobResult(index=index, job=job.id, version=job.version, outcome=outcome, changes=(change, *rolled))
@@ -187,9 +185,9 @@ def _too_many(books: Books, job: JobRecord | None, spec: ResolvedJob, index: int
 
 
 def _over_quota(books: Books, job: JobRecord | None, spec: ResolvedJob, index: int) -> JobResult | None:
-    """Refuse what has no place under its quota even alone: all of a service or gang, one allocation of a batch.
+    """Reject a job that exceeds its quota on its own: a whole service or gang, or one allocation of a batch job.
 
-    A job that asks for no more than it did may stay above a quota that was lowered.
+    A job that requests no more than before may stay above a quota that was lowered.
     """
     namespace = spec.workload.namespace
     if namespace not in books.namespaces.named:
@@ -211,12 +209,12 @@ def _over_quota(books: Books, job: JobRecord | None, spec: ResolvedJob, index: i
 _LATER_FIELDS: Final[tuple[object, ...]] = (
     *(0, "", DEFAULT_POOL, {}, 0, ONCE, False, "PreemptLowerPriority", 0, AT_ONCE, NO_RULES),
 )
-"""What a job says of them where it leaves them out, the newest first."""
+"""The defaults of the trailing fields of `ResolvedJob`, last field first."""
 _LATER_OF_WORKLOAD: Final[tuple[object, ...]] = (0, ())
 
 
 def _body(job: ResolvedJob) -> list[object]:
-    """What a submission says; a field that it leaves out does not change digests from before there was one."""
+    """Return the fields to hash. Trailing defaults are omitted, so adding a field does not change old digests."""
     _, *fields = _said(job, _LATER_FIELDS)
     return [_said(job.workload, _LATER_OF_WORKLOAD), *fields]
 

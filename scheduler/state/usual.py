@@ -1,11 +1,3 @@
-"""What is usually asked for with GPUs: the work by which placement measures fragmentation.
-
-Owns: counting jobs by kind.  Must not know: how fragmentation is measured, or which profile asks.
-
-Every job that is known counts, also one that has ended, until it is collected; so this is the work of the last hour.
-Counts are powers of two: placement works out much from them, and they should not change with every submission.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -13,14 +5,18 @@ from typing import Final
 from scheduler.model import ResolvedJob
 
 KINDS_MAX: Final = 64
-"""The most frequent ones."""
+"""Only the most frequent request sizes are used."""
 
 Kind = tuple[int, int]
 """Millicores, thousandths of a GPU."""
 
 
 class Usual:
-    """Kinds of work with GPUs, and how many allocations of each there are."""
+    """The typical GPU demand, against which fragmentation is measured: allocation counts by request size.
+
+    Finished jobs count until they are garbage collected, so this covers about the last hour. Counts are rounded down to
+    powers of two, so that cached scores survive most submissions.
+    """
 
     def __init__(self) -> None:
         self._jobs: dict[int, tuple[Kind, int]] = {}
@@ -29,7 +25,7 @@ class Usual:
         self._is_stale = False
 
     def put(self, number: int, spec: ResolvedJob) -> None:
-        """A job is this from now on."""
+        """Add or update a job."""
         kind = spec.cpu_millicores, spec.gpu_thousandths
         if self._jobs.get(number) != (kind, spec.replicas):
             self.drop(number)
@@ -38,7 +34,7 @@ class Usual:
                 self._count(kind, spec.replicas)
 
     def drop(self, number: int) -> None:
-        """A job is forgotten."""
+        """Remove a job."""
         if number in self._jobs:
             kind, count = self._jobs.pop(number)
             self._count(kind, -count)
@@ -51,7 +47,7 @@ class Usual:
             self._is_stale = True
 
     def kinds(self) -> tuple[tuple[int, int, int], ...]:
-        """(millicores, thousandths, how often), most frequent first; the same object as long as it says the same."""
+        """Return (millicores, thousandths, count), most frequent first. The object changes only if its value does."""
         if self._is_stale:
             self._is_stale = False
             rounded = [(*kind, 1 << count.bit_length() - 1) for kind, count in self._counts.items()]

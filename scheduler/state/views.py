@@ -1,7 +1,4 @@
-"""What the state looks like from outside: plain data for the API, agents and placement.
-
-Owns: the shapes (keys of DESIGN.md §13).  Must not know: HTTP.  Nothing here changes state.
-"""
+"""Read-only views of the state for the API, the agents and the planner."""
 
 from __future__ import annotations
 
@@ -12,11 +9,11 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from scheduler.dimensions import amounts_of, shown
+from scheduler.dimensions import amounts_of, shown, vector
 from scheduler.engine.ports import shown as shown_port
 from scheduler.engine.resources import Amounts
 from scheduler.engine.shares import UNIT, share, whole
-from scheduler.engine.world import World
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.lifecycle import JobState, job_state
 from scheduler.model import DEFAULT_POOL, NO_RULES, ONCE, POOL_LABEL, AllocationState
 from scheduler.quotas import spelled_all
@@ -30,13 +27,13 @@ from scheduler.taints import spelled
 
 _STATE_NAMES: Final = tuple(state.value for state in STATES)
 FEW: Final = 4
-"""Allocations that are counted sooner one by one than by NumPy: long lists are mostly of jobs that have no more."""
+"""Up to this many allocations, a Python loop is faster than NumPy. Most jobs in long lists are this small."""
 NAMED_MAX: Final = 100
-"""Nodes of a pool that are named."""
+"""The most node names listed for a pool."""
 
 
 def world(books: Books, absent: Sequence[str], owner: str = "") -> World:
-    """Dense arrays of all nodes; with `owner` also which of them are that replica's."""
+    """Return all nodes as dense arrays. With `owner`, also mark that replica's shard."""
     nodes, columns, room = books.nodes, books.nodes.table.columns, books.nodes.room
     count = len(nodes)
     return World(
@@ -63,7 +60,7 @@ def world(books: Books, absent: Sequence[str], owner: str = "") -> World:
 
 
 def counts(books: Books, job: JobRecord) -> dict[str, int]:
-    """Allocations of a job by what they are doing; `replicas` are wanted."""
+    """Count a job's allocations by state. `replicas` is the desired number."""
     rows, states = job.newest[: job.replicas], books.attempts.table.columns["state"]
     if len(rows) <= FEW:
         by_code = [0] * len(STATES)
@@ -79,7 +76,7 @@ def counts(books: Books, job: JobRecord) -> dict[str, int]:
 
 
 def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
-    """One word for the job (`lifecycle.JobState`); `tally` are its `counts`."""
+    """Return the job's `JobState` value. `state_counts` is the result of `counts`."""
     if job.quarantine:
         return JobState.QUARANTINED.value
     complete, broken = _settled(books, job)
@@ -96,7 +93,7 @@ def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
         unknown=tally[AllocationState.UNKNOWN],
         exit_streak=_exit_streak(books, job, tally),
         batch=job.spec.workload.kind == "batch",
-        timed=job.spec.timetable != ONCE,
+        timed=job.spec.cron != ONCE,
     ).value
 
 
@@ -124,14 +121,14 @@ def _failures(books: Books, job: JobRecord) -> int:
 
 
 def to_end(books: Books, job: JobRecord) -> int:
-    """Attempts that have yet to end: all that book room, but for those that ended unheard with a lost node."""
+    """Count the attempts that still have to end, without those that ended with a lost node's lease."""
     if not job.live or (job.replicas and not job.stopped):
         return job.live
     return job.live - books.attempts.count_over(job.newest)
 
 
 def _settled(books: Books, job: JobRecord) -> tuple[int, int]:
-    """(complete, broken): allocations that ended and wait for nothing."""
+    """Return (complete, failed) for the allocations that have ended and will not be retried."""
     states = books.attempts.table.columns["state"]
     if job.replicas <= FEW:
         newest = enumerate(job.newest[: job.replicas].tolist())
@@ -152,7 +149,7 @@ def _settled(books: Books, job: JobRecord) -> tuple[int, int]:
 
 
 def job_summary(books: Books, job: JobRecord) -> dict[str, Any]:
-    """A job without its allocations."""
+    """Summarize a job for lists."""
     tally = counts(books, job)
     return {
         "job": job.id,
@@ -170,12 +167,12 @@ def job_summary(books: Books, job: JobRecord) -> dict[str, Any]:
 
 
 def job_detail(books: Books, job: JobRecord) -> dict[str, Any]:
-    """A job with its allocations; surplus ones that still live are listed too."""
+    """Describe a job with its allocations, including surplus ones that are still live."""
     return {**job_head(books, job), "allocations": Listing(books, job).all()}
 
 
 def job_head(books: Books, job: JobRecord) -> dict[str, Any]:
-    """A job in full, but for its allocations."""
+    """Describe a job in full, without its allocations."""
     workload = job.spec.workload
     return {
         **job_summary(books, job),
@@ -191,7 +188,7 @@ def job_head(books: Books, job: JobRecord) -> dict[str, Any]:
         ],
         "restartPolicy": job.policy.value,
         "backoffLimit": job.spec.backoff_limit,
-        **({"activeDeadlineSeconds": workload.run_s_max} if workload.run_s_max else {}),
+        **({"activeDeadlineSeconds": workload.active_deadline_s} if workload.active_deadline_s else {}),
         **({"schedulerName": job.spec.profile} if job.spec.profile else {}),
         **_timetable(job),
         **_budget(books, job),
@@ -199,7 +196,7 @@ def job_head(books: Books, job: JobRecord) -> dict[str, Any]:
 
 
 def _budget(books: Books, job: JobRecord) -> dict[str, Any]:
-    """Its disruption budget, if it has one: how many run, have to, and may be stopped now."""
+    """Describe the job's disruption budget, if it has one."""
     if not job.spec.available_min:
         return {}
     now = books.budgets.standing(job)
@@ -207,20 +204,20 @@ def _budget(books: Books, job: JobRecord) -> dict[str, Any]:
 
 
 def _timetable(job: JobRecord) -> dict[str, Any]:
-    """When it runs, if that is by the clock; `last_run_ms`: last due, also if left out; 0: never."""
-    timetable = job.spec.timetable
-    if timetable == ONCE:
+    """Describe a periodic job's schedule. `last_run_ms` is the last due time, even if skipped, or 0."""
+    cron = job.spec.cron
+    if cron == ONCE:
         return {}
     return {
-        "schedule": timetable.schedule,
-        "timeZone": timetable.zone,
-        "concurrencyPolicy": timetable.overlap,
+        "schedule": cron.schedule,
+        "timeZone": cron.zone,
+        "concurrencyPolicy": cron.overlap,
         "last_run_ms": job.standing.run_ms,
     }
 
 
 def _rules(job: JobRecord) -> dict[str, Any]:
-    """Its rules, where it has any."""
+    """Describe the job's affinity and spread rules, if it has any."""
     rules = job.spec.rules
     if rules == NO_RULES:
         return {}
@@ -238,13 +235,13 @@ def _rules(job: JobRecord) -> dict[str, Any]:
 
 
 def limits(job: JobRecord) -> dict[str, int]:
-    """The limits of a job; 0 = none asked for."""
+    """Return a job's resource limits. 0 means no limit."""
     bounds = job.spec.workload.limits
     return {"cpu_millicores": bounds.cpu_millicores, "memory_bytes": bounds.memory_bytes, "pids": bounds.pids}
 
 
 def node(books: Books, slot: int) -> dict[str, Any]:
-    """A node without what is on it."""
+    """Summarize a node, without its allocations."""
     entry = books.nodes.entries[slot]
     return {
         "id": entry.node,
@@ -270,13 +267,13 @@ def node(books: Books, slot: int) -> dict[str, Any]:
 
 
 def namespaces(books: Books) -> list[dict[str, Any]]:
-    """Those that have jobs, a quota or a weight, by name."""
+    """Describe the namespaces that have jobs, a quota or a weight, by name."""
     names = {job.namespace: None for job in books.jobs} | {row.namespace: None for row in books.namespaces.named}
     return namespaces_named(books, sorted(names))
 
 
 def namespaces_named(books: Books, names: Sequence[str]) -> list[dict[str, Any]]:
-    """Quotas and what each has, as quotas are written; its share is that of the resource of which it has most."""
+    """Describe the quotas, usage and dominant share of these namespaces."""
     nodes, present = books.nodes, world(books, ())
     everything = whole(present.resources, present.capacity, nodes.gpus.whole(len(nodes)))
     return [_namespace(books, name, everything) for name in names]
@@ -294,18 +291,18 @@ def _namespace(books: Books, name: str, everything: Amounts) -> dict[str, Any]:
 
 
 def pools(books: Books) -> list[dict[str, Any]]:
-    """All pools, by name."""
+    """Describe all pools, by name."""
     return [pool(books, name) for name in pool_names(books)]
 
 
 def pool_names(books: Books) -> list[str]:
-    """Those that nodes are in or that were set, and the default one."""
+    """Return the default pool and all pools that have nodes or settings."""
     with_nodes = [value for key, value in books.nodes.marks.labels if key == POOL_LABEL]
     return sorted(dict.fromkeys((DEFAULT_POOL, *with_nodes, *(row.pool for row in books.pools.named))))
 
 
 def pool(books: Books, name: str) -> dict[str, Any]:
-    """How far a pool is overcommitted, and what its nodes have together."""
+    """Describe a pool's overcommit factors, capacity and usage."""
     nodes = books.nodes
     slots = np.array(sorted(nodes.pooled(name)), dtype=np.int64)
     offered, taken = (np.array([column.gather(slots) for column in each]) for each in (nodes.sizes, nodes.taken))
@@ -320,7 +317,7 @@ def pool(books: Books, name: str) -> dict[str, Any]:
 
 
 def gpus(books: Books, slot: int) -> dict[str, Any]:
-    """The GPUs of a node, if it has any: their model, and what is left of each."""
+    """Describe a node's GPU model and free shares, if it has GPUs."""
     held = books.nodes.entries[slot].gpus
     if not held.count:
         return {}
@@ -329,7 +326,7 @@ def gpus(books: Books, slot: int) -> dict[str, Any]:
 
 
 def node_detail(books: Books, slot: int) -> dict[str, Any]:
-    """A node with its live attempts, booked ports and stop records."""
+    """Describe a node with its live attempts, ports and stop orders."""
     attempts = books.attempts
     placed = sorted(books.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
     return {
@@ -350,7 +347,7 @@ def _attempt(books: Books, row: int) -> dict[str, Any]:
 
 
 def desired(books: Books, slot: int) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
-    """What the node shall run, and its stop records until their exits are confirmed."""
+    """Return the node's assignments, and its stop orders whose exits are not reported yet."""
     duties = [duty(books, row) for row in sorted(books.nodes.rows[slot])]
     assignments = tuple(each for each in duties if isinstance(each, Assignment))
     stops = tuple(each for each in duties if isinstance(each, StopOrder))
@@ -358,7 +355,7 @@ def desired(books: Books, slot: int) -> tuple[tuple[Assignment, ...], tuple[Stop
 
 
 def duty(books: Books, row: int) -> Assignment | StopOrder:
-    """What the node of a live attempt has to do about it."""
+    """Return the assignment or stop order for a live attempt."""
     attempts, job = books.attempts, books.job_of(row)
     name, epoch = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
     stop_index = attempts.stop_index[row]
@@ -371,5 +368,24 @@ def duty(books: Books, row: int) -> Assignment | StopOrder:
 
 
 def recorded_stops(books: Books, slot: int) -> tuple[StopOrder, ...]:
-    """Stops of what the state does not know."""
+    """Return the stop orders for workloads that the state does not know."""
     return tuple(StopOrder(name, epoch, at) for (name, epoch), at in books.nodes.stops.of(slot).items())
+
+
+def request_for(job: JobRecord, resources: Sequence[str], ordinal: int = 0) -> PlacementRequest:
+    """Build the placement request for one allocation of a job. `resources` orders the amounts."""
+    spec = job.spec
+    return PlacementRequest(
+        job.allocation(ordinal),
+        vector(job.need, resources),
+        job.ports,
+        job.per_node,
+        spec.node_selector,
+        spec.tolerations,
+        spec.rules,
+        job.newcomer,
+        spec.gpu_thousandths,
+        spec.extended,
+        spec.pool,
+        spec.profile,
+    )

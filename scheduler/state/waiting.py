@@ -1,10 +1,3 @@
-"""Which allocations of one job wait to be placed.
-
-Owns: the two queues, ready and backing off, in an order that is the same everywhere.
-Must not know: why something waits, or what time it is except when told.
-It is derived: a state that was read back can rebuild it from its rows.
-"""
-
 from __future__ import annotations
 
 import heapq
@@ -14,20 +7,19 @@ from typing import Final
 from msgspec import Struct
 
 _STALE_MAX: Final = 64
-"""Outdated heap entries tolerated: replicas that never ask what is due must not hoard them."""
+"""The stale heap entries tolerated before compaction. Replicas that never call `promote` must not accumulate them."""
 _HOLES_MIN: Final = 1_024
 
 
 class Waiting(Struct, eq=False, gc=False):
-    """Ordinals of one job that need a placement.
+    """The ordinals of one job that need a placement: ready ones and those in back-off.
 
-    `ready` may be placed now.  Those in back-off become ready by `promote`, whose clock is
-    the caller's; so what is ready differs between replicas, what waits at all does not.
+    `promote` uses the caller's clock, so replicas may disagree on which are ready, but not on which are pending.
     """
 
     _ready: dict[int, None] = {}
     _holes: int = 0
-    """Entries taken out of `_ready`: a dictionary keeps their places, and passes them with each look."""
+    """Deletions from `_ready` since it was rebuilt. A dict keeps deleted slots and scans them on every iteration."""
     _due: dict[int, int] = {}
     _heap: list[tuple[int, int]] = []
 
@@ -38,7 +30,7 @@ class Waiting(Struct, eq=False, gc=False):
         return ordinal in self._ready or ordinal in self._due
 
     def add(self, ordinal: int, not_before_ms: int) -> None:
-        """`ordinal` waits, until `not_before_ms` if that is not 0."""
+        """Add an ordinal. It is in back-off until `not_before_ms`, unless that is 0."""
         self.discard(ordinal)
         if not_before_ms <= 0:
             self._ready[ordinal] = None
@@ -50,14 +42,14 @@ class Waiting(Struct, eq=False, gc=False):
                 heapq.heapify(self._heap)
 
     def add_range(self, first: int, end: int) -> None:
-        """All ordinals in ``[first, end)`` are ready; none of them waits yet."""
+        """Add the ordinals in ``[first, end)`` as ready. None of them may be pending already."""
         if self._ready:
             self._ready.update(dict.fromkeys(range(first, end)))
         else:
             self._ready = dict.fromkeys(range(first, end))
 
     def discard(self, ordinal: int) -> None:
-        """`ordinal` waits no more."""
+        """Remove an ordinal, if present."""
         self._due.pop(ordinal, None)
         if ordinal in self._ready:
             del self._ready[ordinal]
@@ -67,13 +59,13 @@ class Waiting(Struct, eq=False, gc=False):
                 self._holes = 0
 
     def clear(self) -> None:
-        """Nothing waits any more."""
+        """Remove all ordinals."""
         self._ready.clear()
         self._due.clear()
         self._heap.clear()
 
     def promote(self, now_ms: int) -> None:
-        """Make those ready whose back-off ends at or before `now_ms`."""
+        """Make the ordinals ready whose back-off ends at or before `now_ms`."""
         while self._heap and self._heap[0][0] <= now_ms:
             due_ms, ordinal = heapq.heappop(self._heap)
             if self._due.get(ordinal) == due_ms:
@@ -81,23 +73,23 @@ class Waiting(Struct, eq=False, gc=False):
                 self._ready[ordinal] = None
 
     def ready(self) -> Iterator[int]:
-        """Ready ordinals, longest ready first."""
+        """Iterate over the ready ordinals, oldest first."""
         return iter(self._ready)
 
     def later(self) -> Iterator[int]:
-        """Ordinals in back-off, longest in it first."""
+        """Iterate over the ordinals in back-off, oldest first."""
         return iter(self._due)
 
     def ready_count(self) -> int:
-        """How many are ready."""
+        """Return the number of ready ordinals."""
         return len(self._ready)
 
     def backing_off(self) -> int:
-        """How many wait for the end of a back-off."""
+        """Return the number of ordinals in back-off."""
         return len(self._due)
 
     def next_due_ms(self) -> int | None:
-        """When the next back-off ends, Unix milliseconds."""
+        """Return when the next back-off ends, in Unix milliseconds, or None."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None

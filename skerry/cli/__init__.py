@@ -1,1 +1,1 @@
-"""The commands, one file a noun, loaded when they are asked for."""
+"""The CLI commands. Each module is imported only when one of its commands is used."""

@@ -1,9 +1,3 @@
-"""``skerry backup``, ``skerry restore`` and ``skerry recover``: what is left when replicas are not.
-
-Owns: their flags, the file that a backup is written to, and what people are told before anything is lost.
-Must not know: how a directory comes to life again (`scheduler.restoring`).
-"""
-
 from __future__ import annotations
 
 import os
@@ -25,10 +19,10 @@ if TYPE_CHECKING:
 
 
 def directory_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Whose data directory: the flags of `skerry replica`."""
-    command = click.option("--id", "id_", help="The replica's id, such as n1.  [replica.id]")(command)
+    """Add the options that identify a replica's data directory."""
+    command = click.option("--id", "id_", help="The replica's ID, such as n1.  [replica.id]")(command)
     command = click.option(
-        "--dir", "directory", type=click.Path(path_type=Path), help="Its data directory.  [replica.dir]"
+        "--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.data_dir]"
     )(command)
     return settings_options(output_option(command))
 
@@ -37,15 +31,15 @@ def directory_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("--out", required=True, type=click.Path(path_type=Path, dir_okay=False), help="File to write.")
 @target_options
 def backup(target: Target, out: Path) -> int:
-    """Write the whole state into one file, while the cluster runs.
+    """Save the state of a running cluster to a file.
 
-    It holds everything that was acknowledged before, and is checked before it gets its name.
+    The backup contains every write acknowledged before it started. It is verified before it is moved into place.
     """
     from scheduler.restoring import inspect
 
     if out.exists():
-        raise UsageError(f"{out} exists", hint="name another file: a backup never takes another one's place")
-    aside = out.with_name(f"{out.name}.{os.getpid()}.part")  # the same command may be running twice
+        raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
+    aside = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
     try:
         call(target, lambda client: _fetch(client, aside))
         snapshot, _ = inspect(aside)
@@ -58,7 +52,7 @@ def backup(target: Target, out: Path) -> int:
     if target.output == "json":
         print_json(found)
     else:
-        print(f"{out}: everything up to index {snapshot.index}, {snapshot.size_bytes} bytes")
+        print(f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
     return 0
 
 
@@ -68,21 +62,21 @@ def backup(target: Target, out: Path) -> int:
 def restore(
     file: Path, config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, output: str
 ) -> int:
-    """Begin the cluster of a backup anew: one replica, in an empty directory.
+    """Restore a backup into an empty data directory, as a one-replica cluster.
 
-    Start it then, and let others join.  Replicas of before are refused; agents and their workloads are taken over.
+    Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
     """
     from cluster.dice import SystemDice
     from scheduler.restoring import restore as restore_
 
-    loaded = load_settings(config, settings, {"replica.id": id_, "replica.dir": directory})
+    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    revived = restore_(file, Path(loaded.config.replica.dir), owner, SystemDice(), _wall_us())
+    revived = restore_(file, Path(loaded.config.replica.data_dir), owner, SystemDice(), _wall_us())
     return _told(owner, revived, output)
 
 
 @click.command()
-@click.option("--accept-data-loss", is_flag=True, help="Do it: what this survivor does not have is lost.")
+@click.option("--accept-data-loss", is_flag=True, help="Proceed, losing all writes that this replica lacks.")
 @click.option(
     "--until-index",
     type=click.IntRange(min=1),
@@ -100,10 +94,10 @@ def recover(
     accept_data_loss: bool,
     until_index: int | None,
 ) -> int:
-    """Begin anew from one survivor, when the majority of the voters is lost for good.
+    """Rebuild the cluster from one surviving replica after permanently losing quorum.
 
-    Its replica must not run.  Without --accept-data-loss it only says what it would do.  The other replicas of before
-    are refused from then on: empty their directories, and let them join.
+    Stop the replica first. Without --accept-data-loss, the command only reports what would be lost. The other replicas
+    are rejected afterwards: empty their data directories and let them join again.
 
     If a log entry crashes every replica, pass the index before it as --until-index.
     """
@@ -111,9 +105,9 @@ def recover(
     from scheduler.restoring import recover as recover_
     from scheduler.restoring import survivor
 
-    loaded = load_settings(config, settings, {"replica.id": id_, "replica.dir": directory})
+    loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    store, ancestry = survivor(Path(loaded.config.replica.dir), owner, SystemDice(), until_index)
+    store, ancestry = survivor(Path(loaded.config.replica.data_dir), owner, SystemDice(), until_index)
     try:
         if not accept_data_loss:
             others = ", ".join(each for each in sorted(ancestry.configuration.voters) if each != owner.node) or "others"
@@ -121,8 +115,8 @@ def recover(
             discarded = f"entries {kept + 1} to {last} would be discarded; " if kept < last else ""
             raise UsageError(
                 f"{owner.node} has the log up to index {last} (term {store.last_term}); {discarded}"
-                f"writes that only {others} had would be lost, and {others} could not come back",
-                hint="bring a majority back if you can; else compare survivors, take the one with the highest term, "
+                f"writes that only {others} had would be lost, and {others} could not rejoin",
+                hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
                 "then index, and repeat with --accept-data-loss",
             )
         return _told(owner, recover_(store, ancestry, owner, _wall_us()), output)
@@ -131,7 +125,8 @@ def recover(
 
 
 async def _fetch(client: Client, aside: Path) -> None:
-    private = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)  # jobs' secrets are in it
+    # job specs may contain secrets
+    private = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(private, "wb") as file:
         async for piece in client.backup():
             file.write(piece)
@@ -142,7 +137,7 @@ async def _fetch(client: Client, aside: Path) -> None:
 def _owner(loaded: Loaded) -> Owner:
     from scheduler.restoring import Owner
 
-    loaded.require("replica.id", "replica.dir")
+    loaded.require("replica.id", "replica.data_dir")
     return Owner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
 
 
@@ -162,6 +157,6 @@ def _told(owner: Owner, revived: Revived, output: str) -> int:
             }
         )
         return 0
-    print(f"{owner.node} is a cluster of one, generation {revived.generation}, with all up to index {revived.index}")
+    print(f"{owner.node} is now a one-replica cluster: generation {revived.generation}, index {revived.index}")
     print("start it as before, then let others join with empty directories: skerry replica --join")
     return 0

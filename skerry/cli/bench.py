@@ -1,7 +1,6 @@
-"""``skerry bench raft|state|place|submit|openb``.
+"""Run a benchmark: ``python -m benchmarks raft|state|place|submit|openb``.
 
-Owns: where results go: ``out/bench/*.json`` and the generated tables of ``docs/benchmarks.md``.
-Must not know: how anything is measured.
+Results go to ``out/bench/*.json`` and, with ``--docs``, into the generated tables of ``docs/benchmarks.md``.
 """
 
 from __future__ import annotations
@@ -9,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import click
 
+from skerry.cli import root
 from skerry.cli.common import output_option, print_json, print_table, progress
 from skerry.errors import UsageError
 
@@ -61,7 +62,7 @@ def bench() -> None:
 def raft(
     runs: int, seconds: float, outstanding: str, strikes: int, peers: bool, out: Path, docs: Path | None, output: str
 ) -> int:
-    """Durable writes and linearizable reads through three replicas, and the loss of their leader, beside etcd."""
+    """Measure durable writes, linearizable reads and leader failover on three replicas, next to etcd."""
     from skerry.bench_peers import prepare
     from skerry.bench_raft import Peers, run_bench
     from skerry.bench_table import markdown_table
@@ -102,7 +103,7 @@ def raft(
 @docs_option
 @output_option
 def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, docs: Path | None, output: str) -> int:
-    """How long freezing, writing and reading back a large state takes, and how long it holds the event loop."""
+    """Measure snapshotting and restoring a large state."""
     from skerry.bench_state import markdown_table, run_bench
 
     counts = _numbers("--jobs", jobs, allocations)
@@ -120,7 +121,7 @@ def state(runs: int, allocations: int, nodes: int, jobs: str, out: Path, docs: P
 
 
 def _numbers(option: str, text: str, most: int) -> list[int]:
-    """A list of numbers from 1 to `most`; raises UsageError."""
+    """Parse a comma-separated list of numbers from 1 to `most`. Raises UsageError."""
     try:
         numbers = [int(part) for part in text.split(",")]
     except ValueError:
@@ -149,10 +150,10 @@ def _numbers(option: str, text: str, most: int) -> list[int]:
 @click.option("--seeds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Orders of arrival.")
 @output_option
 def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
-    """How much of a cluster's GPUs a placement policy can give away, on lists in the form of Alibaba's openb trace.
+    """Measure GPU allocation under a placement policy, on lists in the format of Alibaba's openb trace.
 
-    Tasks arrive in random order until they have asked for 130 % of the GPUs.  Allocation is what was given away at the
-    end; fragmented are, when 100 % were asked for, idle GPUs that the usual work cannot use.
+    Tasks arrive in random order until they have requested 130 % of the GPUs. Allocation is measured at the end, and
+    fragmentation when 100 % have been requested.
     """
     from skerry.bench_openb import POLICIES, published, run_bench
     from skerry.openb_lists import read_lists
@@ -193,7 +194,7 @@ def openb(nodes: Path, pods: Path, policy: str, seeds: int, output: str) -> int:
 @docs_option
 @output_option
 def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs: Path | None, output: str) -> int:
-    """Placements a second through the placer's own call, how long one call holds the event loop, and memory."""
+    """Measure the planner's throughput, latency and memory."""
     from skerry.bench_place import markdown_table, run_bench
 
     result = run_bench(nodes=nodes, allocations=allocations, classes=classes, runs=runs, say=progress)
@@ -215,7 +216,11 @@ def place(nodes: int, allocations: int, classes: int, runs: int, out: Path, docs
 @click.option("--callers", type=click.IntRange(1, 1_000), default=64, show_default=True, help="Jobs kept waiting.")
 @click.option("--nodes", type=click.IntRange(1, 5_000), default=100, show_default=True, help="Nodes with a session.")
 @click.option(
-    "--stuck", type=click.IntRange(0, 50_000), default=0, show_default=True, help="Other jobs that wait for room."
+    "--stuck",
+    type=click.IntRange(0, 50_000),
+    default=0,
+    show_default=True,
+    help="Unschedulable jobs that stay pending.",
 )
 @click.option(
     "--out",
@@ -237,9 +242,9 @@ def submit(
     docs: Path | None,
     output: str,
 ) -> int:
-    """Jobs over HTTP until their placements are committed: three replica processes, synced logs, nodes with sessions.
+    """Measure the path from HTTP submission to committed placement on three replica processes.
 
-    A closed load finds the most placements a second, an open one their latency at a rate; then the leader is killed.
+    A closed loop measures peak throughput and an open loop measures latency. Then the leader is killed.
     """
     from skerry.bench_submit import markdown_table, run_bench
 
@@ -258,10 +263,10 @@ def submit(
 
 
 def rewrite_table(document: Path, name: str, table: str) -> None:
-    """Replace what stands between the markers of `name` in `document`.
+    """Replace the text between the markers of `name` in `document`.
 
     Raises:
-        UsageError: the document lacks the markers.
+        UsageError: The document lacks the markers.
     """
     begin, end = f"<!-- begin {name} -->\n", f"<!-- end {name} -->"
     text = document.read_text(encoding="utf-8")
@@ -270,3 +275,12 @@ def rewrite_table(document: Path, name: str, table: str) -> None:
     if not found or not found_end:
         raise UsageError(f"{document} has no markers {begin.strip()} and {end}", hint="add both, each on its line")
     document.write_text(before + begin + table.strip() + "\n" + end + after, encoding="utf-8")
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command line and return its exit code."""
+    return root.run(arguments, bench, "python -m benchmarks")
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -36,15 +36,15 @@ TOKEN_LENGTH_MAX = 4096
 
 
 def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Where a cluster is that `skerry dev` does not run: containers, or other machines."""
+    """Add the options that locate a cluster not started by `skerry dev`."""
     for option in (
         click.option(
-            "--chaos-api", envvar="SKERRY_CHAOS_API", help="Base URL of its chaos proxy.  [env: SKERRY_CHAOS_API]"
+            "--chaos-api", envvar="SKERRY_CHAOS_API", help="Base URL of the chaos proxy.  [env: SKERRY_CHAOS_API]"
         ),
         click.option(
             "--token",
             envvar="SKERRY_TOKEN",
-            help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE names its file]",
+            help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE]",
         ),
         click.option(
             "--address",
@@ -58,13 +58,13 @@ def remote_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.group()
 def chaos() -> None:
-    """Break the cluster on purpose, and heal it."""
+    """Inject faults into a cluster, and heal it."""
 
 
 @chaos.command("ls")
 @output_option
 def list_scenarios(output: str) -> int:
-    """List the scenarios that come with Skerry."""
+    """List the built-in scenarios."""
     from chaos.scenario.library import scenarios
 
     rows = scenarios()
@@ -82,21 +82,21 @@ def list_scenarios(output: str) -> int:
     type=click.Choice(["proxy", "sim"]),
     default="proxy",
     show_default=True,
-    help="Break real processes through the proxy, or simulated ones in virtual time.",
+    help="Run against real processes behind the chaos proxy, or in the simulator.",
 )
-@click.option("--seed", type=click.IntRange(0, (1 << 63) - 1), help="Seed of every choice; else the scenario's own.")
+@click.option("--seed", type=click.IntRange(0, (1 << 63) - 1), help="Random seed.  [default: the scenario's]")
 @click.option(
     "--runs",
     type=click.IntRange(1, 1000),
     default=1,
     show_default=True,
-    help="Run it so often, each with its own seed.",
+    help="Number of runs, with consecutive seeds.",
 )
 @click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory of a cluster of its own (its trace is in `trace` there), else of the trace of a simulated one "
-    "or one elsewhere.",
+    help="Directory for the trace of a simulated or remote run, "
+    "or for a temporary cluster (the trace is then in its `trace` subdirectory).",
 )
 @remote_options
 @directory_option
@@ -115,12 +115,13 @@ def run_scenario(
     output: str,
     verbose: bool,
 ) -> int:
-    """Run SCENARIO (a name of `chaos ls`, or a TOML file) against the running `skerry dev` cluster.
+    """Run SCENARIO: a name from `chaos ls`, or a TOML file.
 
-    With --address and --chaos-api against a cluster elsewhere: containers, or other machines.  Where no cluster
-    runs, one is started for it and stopped again.  With --backend sim in virtual time, where a seed is one
-    run.  Exit codes: 0 every expectation held; 1 one did not; 6 one could not be checked.
-    Of many runs the worst counts, and the metrics are told as least, median and greatest.
+    By default it runs against the `skerry dev` cluster, or a temporary one if none is running. Use --address and
+    --chaos-api for a remote cluster, or --backend sim for the deterministic simulator.
+
+    Exit codes: 0 all expectations held; 1 one failed; 6 one could not be checked. With --runs, the worst verdict
+    counts, and each metric is reported as minimum, median and maximum.
     """
     from chaos.scenario.library import load_scenario
 
@@ -134,9 +135,7 @@ def run_scenario(
         home = (directory or Path(DEV_DIRECTORY)).absolute()
         facts = facts_of(home)
         if facts is None and directory is not None:
-            raise UsageError(
-                f"no cluster runs in {home}", hint="start one with `skerry dev --detach`, or leave --dir out"
-            )
+            raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev --detach`, or omit --dir")
         results = _run_here(plan, facts, seeds) if facts else _run_alone(plan, seeds, out)
     if output == "json":
         print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results))
@@ -150,7 +149,7 @@ def run_scenario(
 
 
 def _summary(results: list[Any]) -> dict[str, Any]:
-    """Many runs as one answer: the worst verdict, every run's own, and the spread of each metric."""
+    """Summarize several runs: the worst verdict, each run's result, and the range of each metric."""
     verdicts = [result.verdict for result in results]
     spread: dict[str, dict[str, float]] = {}
     for name in results[0].metrics:
@@ -182,7 +181,7 @@ def _run_here(plan: Any, facts: dict[str, Any], seeds: list[int]) -> list[Any]:
 
 
 def _run_simulated(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
-    """Run it in virtual time; with several seeds each has its own folder for its trace."""
+    """Run the scenario in the simulator. With several seeds, each gets its own trace directory."""
     from chaos.sim.scenarios import run_scenario as run
 
     home = (out or Path(tempfile.mkdtemp(prefix="skerry-sim-"))).absolute()
@@ -195,13 +194,13 @@ def _run_simulated(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
 def _run_remote(
     plan: Any, address: str, token: str | None, chaos_api: str | None, seed: int | None, out: Path | None
 ) -> Any:
-    """Run it against a cluster known by its addresses; its trace is fetched into `out`."""
+    """Run the scenario against a remote cluster and download the trace into `out`."""
     from chaos.scenario.live import run_scenario as run
 
     if out_of_reach := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
         raise NoProcessControl(
-            f"{plan.name} needs {', '.join(out_of_reach)}, and only the addresses of this cluster are known",
-            hint="run it on a `skerry dev` cluster: leave --address (SKERRY_ADDRESS) out",
+            f"{plan.name} needs {', '.join(out_of_reach)}, but the processes of a remote cluster cannot be controlled",
+            hint="run it on a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
         )
     folder = (out or Path(f"trace-{plan.name}-{time.strftime('%Y%m%dT%H%M%S')}")).absolute()
 
@@ -212,15 +211,15 @@ def _run_remote(
 
 
 def healed_for_sure(run: Coroutine[Any, Any, Any]) -> Any:
-    """Run it; the first Ctrl-C or SIGTERM cancels it, and no further one keeps it from healing what it broke."""
+    """Run a scenario. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal its faults."""
 
     async def guarded() -> Any:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
-        assert task is not None, "asyncio.run makes one"
+        assert task is not None, "asyncio.run creates a task"
 
         def interrupt() -> None:
             for number in numbers:
-                loop.add_signal_handler(number, progress, "healing first")
+                loop.add_signal_handler(number, progress, "healing the cluster before exiting")
             task.cancel()
 
         numbers = (signal.SIGINT, signal.SIGTERM)
@@ -243,22 +242,22 @@ async def _remote_cluster(address: str, token: str | None, chaos_api: str | None
 
     secret = token if token is not None else token_of_environment()
     if secret is None:
-        raise UsageError("no token is known", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
+        raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
     if chaos_api is None:
         raise UsageError(
-            "no chaos proxy is known: faults need one in the cluster's links",
+            "no chaos proxy was given; injecting faults needs one",
             hint="pass --chaos-api, or set SKERRY_CHAOS_API",
         )
     apis = await find_apis([part.strip() for part in address.split(",") if part.strip()], secret)
-    proxy_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret  # a proxy that asks for none ignores it
+    proxy_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret  # ignored by a proxy that needs no token
     return RemoteCluster(apis, token=secret, chaos_api=chaos_api, chaos_token=proxy_token, trace=folder)
 
 
 def _run_alone(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
-    """Start a cluster of the scenario's size, run it there (so often as there are seeds), stop it."""
+    """Start a temporary cluster, run the scenario once per seed, and stop the cluster."""
     home = (out or Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster").absolute()
     progress(f"no cluster runs here; starting one in {home}")
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: the cluster does not outlive this
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
     arguments = ["--replicas", str(plan.cluster.replicas), "--agents", str(plan.cluster.agents)]
     facts = start_detached(home, arguments, progress)
     try:
@@ -283,9 +282,9 @@ def _print_result(result: Any, verbose: bool) -> None:
 @directory_option
 @output_option
 def heal(address: str | None, token: str | None, chaos_api: str | None, directory: Path | None, output: str) -> int:
-    """Remove every fault: all toxics, all paused processes; start what was killed.
+    """Remove all faults: delete toxics, resume paused processes and restart killed ones.
 
-    With --chaos-api (a cluster elsewhere) all toxics: its processes are out of reach.
+    For a remote cluster (--chaos-api), only toxics are removed.
     """
     from chaos.scenario.live import heal_everything, heal_links
     from skerry.dev.target import DevCluster
@@ -297,7 +296,7 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
         home = (directory or Path(DEV_DIRECTORY)).absolute()
         facts = facts_of(home)
         if facts is None:
-            raise UsageError(f"no cluster runs in {home}", hint="pass --dir, or --chaos-api of a cluster elsewhere")
+            raise UsageError(f"no cluster runs in {home}", hint="pass --dir, or --chaos-api for a remote cluster")
         healed = asyncio.run(heal_everything(DevCluster(facts)))
     if output == "json":
         print_json({"ok": True, "healed": healed})
@@ -313,11 +312,11 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     "--proxies", type=click.Path(path_type=Path, dir_okay=False), help="JSON or TOML list of {name, listen, upstream}."
 )
 @click.option(
-    "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Folder for the trace."
+    "--trace", "trace_directory", type=click.Path(path_type=Path, file_okay=False), help="Directory for the trace."
 )
-@click.option("--seed", type=int, default=0, show_default=True, help="Seed of jitter and toxicity.")
+@click.option("--seed", type=int, default=0, show_default=True, help="Random seed for jitter and toxicity.")
 @click.option(
-    "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token asked of callers.  [env: TOXIPROXY_AUTH_TOKEN]"
+    "--token", envvar="TOXIPROXY_AUTH_TOKEN", help="Bearer token required by the API.  [env: TOXIPROXY_AUTH_TOKEN]"
 )
 @click.option(
     "--token-file", type=click.File(encoding="utf-8", errors="replace"), help="File with the token; overrides --token."
@@ -332,7 +331,7 @@ def proxy(
     token_file: TextIO | None,
     parent_pid: int | None,
 ) -> int:
-    """Run the chaos proxy: Toxiproxy's HTTP API, byte counters, a trace of every fault.
+    """Run the chaos proxy: a Toxiproxy-compatible API, with byte counters and a trace of every fault.
 
     A token is required unless the API listens on a loopback address.
     """

@@ -1,8 +1,4 @@
-"""What the commands share: options, finding the cluster, printing.
-
-Owns: ``--address``/``--token``/``--dir`` and their environment, ``-o``, tables.
-Must not know: any single command.
-"""
+"""Helpers shared by the commands: common options, cluster discovery and output formatting."""
 
 from __future__ import annotations
 
@@ -26,16 +22,16 @@ from skerry.errors import UsageError
 
 DEV_DIRECTORY = "skerry-dev"
 POLL_S = 0.2
-"""Between two looks of a command that waits."""
+"""The polling interval of commands that wait."""
 REFS_SHOWN = 6
-"""Events that are named of a violation."""
+"""How many event references to print for a violation."""
 WIDTH = 120
 _STEERING = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
 T = TypeVar("T")
 
 
 class Target(Struct, frozen=True):
-    """Which cluster a command speaks to, and how it prints."""
+    """The cluster that a command talks to, and the output format."""
 
     addresses: tuple[str, ...]
     token: str
@@ -44,24 +40,24 @@ class Target(Struct, frozen=True):
     directory: Path | None
 
     def client(self) -> Client:
-        """A client of this cluster."""
+        """Create a client for this cluster."""
         return Client(self.addresses, token=self.token, timeout_s=self.timeout_s)
 
 
 def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``-o table|json``."""
+    """Add ``-o table|json``."""
     return click.option(
         "-o",
         "--output",
         type=click.Choice(["table", "json"]),
         default="table",
         show_default=True,
-        help="Form of output.",
+        help="Output format.",
     )(command)
 
 
 def directory_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--dir``, the directory of a `skerry dev` cluster."""
+    """Add ``--dir``, the directory of a `skerry dev` cluster."""
     return click.option(
         "--dir",
         "directory",
@@ -72,23 +68,21 @@ def directory_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Options of every command that calls the API; the command gets a `target`."""
+    """Add the connection options, and pass them to the command as `target`."""
 
     @output_option
     @directory_option
     @click.option(
         "--address", envvar="SKERRY_ADDRESS", help="Replica API addresses, comma-separated.  [env: SKERRY_ADDRESS]"
     )
-    @click.option(
-        "--token", envvar="SKERRY_TOKEN", help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE names its file]"
-    )
+    @click.option("--token", envvar="SKERRY_TOKEN", help="API token.  [env: SKERRY_TOKEN, or SKERRY_TOKEN_FILE]")
     @click.option(
         "--timeout",
         "timeout_s",
         type=click.FloatRange(0.1, 3600),
         default=10.0,
         show_default=True,
-        help="Seconds a call may take.",
+        help="Timeout of each request, in seconds.",
     )
     @functools.wraps(command)
     def with_target(
@@ -102,17 +96,17 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def find_target(
     address: str | None, token: str | None, output: str, timeout_s: float, directory: Path | None
 ) -> Target:
-    """The cluster named by flags or environment, else the `skerry dev` cluster of the directory.
+    """Locate the cluster from flags or the environment, falling back to the `skerry dev` cluster in `directory`.
 
     Raises:
-        UsageError: nothing says where the cluster is, or no token is known.
+        UsageError: No address or no token was found.
     """
     home = directory or Path(DEV_DIRECTORY)
     ready = facts_of(home)
     if address is None and ready is None:
         raise UsageError(
-            "no cluster is known",
-            hint="start one with `skerry dev`, or say where it is: --dir (SKERRY_DIR) or --address (SKERRY_ADDRESS); "
+            "no cluster found",
+            hint="start one with `skerry dev`, or pass --dir (SKERRY_DIR) or --address (SKERRY_ADDRESS); "
             f"none runs in {home}",
         )
     addresses = tuple(part.strip() for part in address.split(",")) if address else tuple(ready["apis"].values())  # type: ignore[index]
@@ -120,16 +114,16 @@ def find_target(
         token = token_of_environment()
     if token is None:
         if ready is None:
-            raise UsageError("no token is known", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
+            raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
         token = Path(ready["token_file"]).read_text(encoding="utf-8").strip()
     return Target(addresses, token, output, timeout_s, home if ready else None)
 
 
 def token_of_environment() -> str | None:
-    """The token in the file that SKERRY_TOKEN_FILE names; None when it names none.
+    """Read the token from the file named by SKERRY_TOKEN_FILE; None if the variable is not set.
 
     Raises:
-        UsageError: the file cannot be read.
+        UsageError: The file cannot be read.
     """
     file = os.environ.get("SKERRY_TOKEN_FILE")
     if not file:
@@ -143,7 +137,7 @@ def token_of_environment() -> str | None:
 
 
 def call(target: Target, ask: Callable[[Client], Awaitable[T]]) -> T:
-    """Run one conversation with the cluster to its end."""
+    """Open a client, run `action` with it and return the result."""
 
     async def conversation() -> T:
         async with target.client() as client:
@@ -153,12 +147,12 @@ def call(target: Target, ask: Callable[[Client], Awaitable[T]]) -> T:
 
 
 def print_json(value: dict[str, Any]) -> None:
-    """One object, with the version of the contract."""
+    """Print one JSON object, adding the output format version."""
     print(json.dumps({"v": 1, **value}, ensure_ascii=False, default=str))
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Aligned columns; plain text, so that it can be piped."""
+    """Print aligned columns as plain text."""
     cells = [[str(column).upper() for column in columns], *([_cell(value) for value in row] for row in rows)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
     for row in cells:
@@ -166,7 +160,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
 
 
 def verbose_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--verbose``, for commands that report on a trace."""
+    """Add ``--verbose``, for commands that report on a trace."""
     return click.option("-v", "--verbose", is_flag=True, help="Show event IDs and all other details.")(command)
 
 
@@ -196,20 +190,20 @@ def _cell(value: Any) -> str:
 
 
 def shown(text: str) -> str:
-    """Others' text for a terminal: what would steer it is spelt out, but for colours and tabs.
+    """Escape terminal control characters in untrusted text, keeping colours and tabs.
 
-    Else a workload could write to the clipboard of who reads its output, or pass off its lines as another's.
+    A workload could otherwise write to the reader's clipboard or forge another workload's lines.
     """
     return _STEERING.sub(lambda found: found[0] if found[1] else ascii(found[0])[1:-1], text)
 
 
 def progress(text: str) -> None:
-    """One line for people, on standard error."""
+    """Print a progress message to standard error."""
     print(text, file=sys.stderr, flush=True)
 
 
 def exit_words(exit_: dict[str, Any] | None) -> str:
-    """An exit as ``0``, ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
+    """Format an exit status, such as ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
     if not exit_:
         return "-"
     if exit_.get("reason") in ("start-failed", "timeout"):
@@ -222,7 +216,7 @@ def exit_words(exit_: dict[str, Any] | None) -> str:
 
 
 def amount(resources: dict[str, Any]) -> str:
-    """Resources in words: ``500m CPU, 256 MiB, 10 GiB disk, 2 example.com/fpga``."""
+    """Format resources, such as ``500m CPU, 256 MiB, 10 GiB disk, 2 example.com/fpga``."""
     parts = [f"{resources.get('cpu_millicores', 0)}m CPU", f"{resources.get('memory_bytes', 0) / (1 << 20):.0f} MiB"]
     if storage := resources.get("storage_bytes"):
         parts.append(f"{storage / (1 << 30):.4g} GiB disk")
@@ -230,10 +224,10 @@ def amount(resources: dict[str, Any]) -> str:
 
 
 def empty_folder(path: Path) -> Path:
-    """Make the folder a trace is to be written to; a trace that is there already is neither mixed with it nor lost.
+    """Create an output directory for a trace, refusing to mix it with an existing trace.
 
     Raises:
-        UsageError: it holds a trace, or cannot be written.
+        UsageError: The directory already contains a trace, or is not writable.
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
@@ -242,7 +236,7 @@ def empty_folder(path: Path) -> Path:
     except OSError as error:
         raise UsageError(f"cannot write to {path}: {error.strerror or error}", hint="pass another --out") from None
     if not writable:
-        raise UsageError(f"cannot write to {path}: not allowed", hint="pass another --out")
+        raise UsageError(f"cannot write to {path}: permission denied", hint="pass another --out")
     if holds is not None:
-        raise UsageError(f"{path} holds a trace already", hint="pass another --out, or remove it first")
+        raise UsageError(f"{path} already contains a trace", hint="pass another --out, or remove it first")
     return path

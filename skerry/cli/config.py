@@ -1,4 +1,4 @@
-"""``skerry config show``."""
+"""``skerry config show``, and the ``--config`` and ``--set`` options shared by other commands."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from skerry.cli.settings import load_settings, settings_options
 
 @click.group()
 def config() -> None:
-    """Show the configuration: defaults < file < environment < flags."""
+    """Inspect the configuration. Precedence: defaults < file < environment < flags."""
 
 
 @config.command()
-@click.option("--origin", is_flag=True, help="Say where each value came from.")
+@click.option("--origin", is_flag=True, help="Show where each value was set.")
 @settings_options
 @output_option
 def show(config: Path | None, settings: tuple[str, ...], origin: bool, output: str) -> int:
-    """Print every key with the value in force; secrets are hidden."""
+    """Print the effective value of every setting. Secrets are masked."""
     rows = load_settings(config, settings, {}).show()
     if output == "json":
         print_json({"settings": [{"key": row.key, "value": row.value, "origin": row.origin} for row in rows]})

@@ -1,14 +1,13 @@
-"""``skerry conformance``.
-
-Owns: options and exit codes.  Must not know: cases or rules.
-"""
+"""Run kube-scheduler test cases against the planner: ``python -m tests.conformance FILE``."""
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
 
+from skerry.cli import root
 from skerry.cli.common import output_option, print_json
 from skerry.errors import FAILED, OK, UsageError
 
@@ -17,11 +16,11 @@ from skerry.errors import FAILED, OK, UsageError
 @click.argument("file", type=click.Path(path_type=Path))
 @output_option
 def conformance(file: Path, output: str) -> int:
-    """Ask the placement rules for the answers that FILE expects.
+    """Check the placement rules against the cases in FILE.
 
-    FILE is JSON: {"cases": [...]}, each a pod, nodes, what runs there, and the answer of one rule of
-    kube-scheduler.  Cases that need a feature that Skerry lacks are reported as unsupported.
-    Exits 1 if a case fails or none passes.
+    FILE is JSON: {"cases": [...]}. Each case has a pod, nodes, existing pods and the result of one kube-scheduler
+    plugin. Cases that need a feature that Skerry lacks are reported as unsupported. Exits 1 if a case fails or none
+    passes.
     """
     from skerry.conformance.run import report
     from skerry.conformance.schema import read_cases
@@ -41,3 +40,12 @@ def conformance(file: Path, output: str) -> int:
             print(f"{row['case']}: unsupported: {row['reason']}")
         print(f"{found['passed']} passed, {found['failed']} failed, {len(found['unsupported'])} unsupported")
     return FAILED if found["failed"] or not found["passed"] else OK
+
+
+def main(arguments: list[str]) -> int:
+    """Run the command line and return its exit code."""
+    return root.run(arguments, conformance, "python -m tests.conformance")
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

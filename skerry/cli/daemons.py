@@ -1,7 +1,4 @@
-"""``skerry replica`` and ``skerry agent``: the long-running processes.
-
-Owns: their flags.  Must not know: what the processes do.
-"""
+"""The long-running commands: ``skerry replica`` and ``skerry agent``."""
 
 from __future__ import annotations
 
@@ -23,12 +20,12 @@ PR_SET_PDEATHSIG = 1
 
 
 def die_with_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """A hidden option: end when the process that started us does."""
+    """Add the hidden ``--die-with PID`` option; see `die_with`."""
     return click.option("--die-with", "parent_pid", type=int, hidden=True)(command)
 
 
 def die_with(parent_pid: int | None) -> None:
-    """Get SIGTERM when the parent dies (prctl(2), PR_SET_PDEATHSIG); end at once if it is dead already."""
+    """Arrange for SIGTERM when the parent exits (PR_SET_PDEATHSIG in prctl(2)), or now if it already has."""
     if parent_pid is None:
         return
     ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
@@ -37,34 +34,34 @@ def die_with(parent_pid: int | None) -> None:
 
 
 def break_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--break NAME``: deliberate bugs, repeatable."""
+    """Add ``--break NAME``, which enables a mutation (a deliberate bug)."""
     return click.option(
         "--break",
         "breaks",
         multiple=True,
         metavar="NAME",
-        help="Run with a deliberate bug, to see the checkers find it; never in earnest.  Repeatable.",
+        help="Enable a deliberate bug to test the checkers. Never use this in production. Repeatable.",
     )(command)
 
 
 def log_as_set(loaded: Loaded) -> None:
-    """Have the process log to standard error, as its settings say."""
+    """Configure logging from the settings."""
     from cluster.log import configure
 
     configure(level=loaded.config.log.level, form=loaded.config.log.format)
 
 
 def take_descriptors() -> None:
-    """Have as many as this user may: of the usual 1024, anybody who opens so many connections would leave none."""
+    """Raise the open-file limit to its maximum, so that a flood of connections cannot exhaust the usual 1024."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def put_in_force(breaks: tuple[str, ...], role: str) -> None:
-    """Break this process on purpose, before its modules are imported.
+    """Apply mutations to this process. Call this before the affected modules are imported.
 
     Raises:
-        UsageError: there is no such break of this kind of process.
+        UsageError: A mutation does not exist for this role.
     """
     if not breaks:
         return
@@ -78,10 +75,10 @@ def put_in_force(breaks: tuple[str, ...], role: str) -> None:
 
 
 def known_breaks(breaks: tuple[str, ...]) -> dict[str, list[str]]:
-    """Role of a process → the breaks that it is started with.
+    """Group mutation names by the role of the process that they apply to.
 
     Raises:
-        UsageError: there is no such break.
+        UsageError: A mutation does not exist, or works only in the simulator.
     """
     roles: dict[str, list[str]] = {}
     if breaks:
@@ -91,7 +88,9 @@ def known_breaks(breaks: tuple[str, ...]) -> dict[str, list[str]]:
         try:
             for each in find_breaks(breaks):
                 if each.role not in LIVE_ROLES:
-                    raise BreakUnknown(f"the break {each.name} needs a simulated node", hint="see `skerry sim --break`")
+                    raise BreakUnknown(
+                        f"the mutation {each.name} needs a simulated node", hint="see `skerry sim --break`"
+                    )
                 roles.setdefault(each.role, []).append(each.name)
         except BreakUnknown as error:
             raise UsageError(error.message, hint=error.hint or "") from None
@@ -99,11 +98,11 @@ def known_breaks(breaks: tuple[str, ...]) -> dict[str, list[str]]:
 
 
 @click.command()
-@click.option("--id", "id_", help="This replica's id, such as n1.  [replica.id]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.dir]")
+@click.option("--id", "id_", help="This replica's ID, such as n1.  [replica.id]")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [replica.data_dir]")
 @click.option("--listen-links", help="HOST:PORT for replicas and agents.  [replica.listen_links]")
 @click.option("--listen-api", help="HOST:PORT for the HTTP API.  [replica.listen_api]")
-@click.option("--join", "join_", help="API addresses of a running cluster, to become a member of it.  [replica.join]")
+@click.option("--join", "join_", help="API addresses of a running cluster to join.  [replica.join]")
 @die_with_option
 @break_option
 @settings_options
@@ -122,7 +121,7 @@ def replica(
     die_with(parent_pid)
     named = {
         "replica.id": id_,
-        "replica.dir": directory,
+        "replica.data_dir": directory,
         "replica.listen_links": listen_links,
         "replica.listen_api": listen_api,
         "replica.join": join_,
@@ -144,9 +143,9 @@ def replica(
 
 
 @click.command()
-@click.option("--id", "id_", help="This node's id, such as a1.  [agent.id]")
+@click.option("--id", "id_", help="This node's ID, such as a1.  [agent.id]")
 @click.option("--pool", help="This node's pool.  [agent.pool, default: default]")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [agent.dir]")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Data directory.  [agent.data_dir]")
 @die_with_option
 @break_option
 @settings_options
@@ -159,9 +158,9 @@ def agent(
     parent_pid: int | None,
     breaks: tuple[str, ...],
 ) -> int:
-    """Run one node agent until SIGTERM or Ctrl-C; workloads run on unless configured otherwise."""
+    """Run one node agent until SIGTERM or Ctrl-C. By default, workloads keep running after it exits."""
     die_with(parent_pid)
-    loaded = load_settings(config, settings, {"agent.id": id_, "agent.pool": pool, "agent.dir": directory})
+    loaded = load_settings(config, settings, {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory})
     log_as_set(loaded)
     put_in_force(breaks, "agent")
     from agents.agent import main_agent

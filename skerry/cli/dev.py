@@ -20,9 +20,9 @@ from skerry.errors import UsageError
 @click.option(
     "--replicas",
     type=click.IntRange(1, 9),
-    help="Scheduler replicas: 1, 3 or 5 as a rule.  [default: 3, or what --dir was made with]",
+    help="Number of replicas, usually 1, 3 or 5.  [default: 3, or as saved in --dir]",
 )
-@click.option("--agents", type=click.IntRange(0, 64), help="Node agents.  [default: 4, or what --dir was made with]")
+@click.option("--agents", type=click.IntRange(0, 64), help="Number of agents.  [default: 4, or as saved in --dir]")
 @click.option(
     "--dir",
     "directory",
@@ -30,13 +30,13 @@ from skerry.errors import UsageError
     type=click.Path(path_type=Path, file_okay=False),
     default=Path(DEV_DIRECTORY),
     show_default=True,
-    help="Where the cluster keeps everything; used again, it goes on where it was.",
+    help="Directory for all cluster data. Reuse it to resume the cluster.",
 )
 @click.option(
     "--agent-cpu",
-    help="CPU that each node offers, booked apart from what the machine has.  [default: 1, or as the last time]",
+    help="CPU capacity of each node, regardless of the machine's.  [default: 1, or as saved in --dir]",
 )
-@click.option("--agent-memory", help="Memory that each node offers.  [default: 1Gi, or as the last time]")
+@click.option("--agent-memory", help="Memory capacity of each node.  [default: 1Gi, or as saved in --dir]")
 @click.option(
     "--set",
     "settings",
@@ -45,7 +45,7 @@ from skerry.errors import UsageError
     help="Set one configuration key for every process, or for one, such as a4:agent.pool=batch; repeatable.",
 )
 @break_option
-@click.option("--detach", is_flag=True, help="Return once the cluster is ready; end it with `skerry dev stop`.")
+@click.option("--detach", is_flag=True, help="Run in the background once ready; stop it with `skerry dev stop`.")
 @output_option
 @click.pass_context
 def dev(
@@ -60,17 +60,15 @@ def dev(
     detach: bool,
     output: str,
 ) -> int | None:
-    """Run a cluster of real processes on this machine: replicas, agents, chaos proxy, no Docker.
+    """Run a local cluster of real processes: replicas, agents and a chaos proxy. Docker is not needed.
 
-    Ctrl-C stops every workload and removes every cgroup, namespace and socket it made.
+    Ctrl-C stops all workloads and removes every cgroup, namespace and socket that the cluster created.
     """
     if ctx.invoked_subcommand is not None:
         ctx.obj = directory
         return None
     if replicas is not None and replicas % 2 == 0:
-        raise UsageError(
-            f"{replicas} replicas survive no more losses than {replicas - 1}", hint="ask for an odd number"
-        )
+        raise UsageError(f"{replicas} replicas tolerate no more failures than {replicas - 1}", hint="use an odd number")
     if breaks:
         known_breaks(breaks)
     extra = _settings(settings)
@@ -87,8 +85,8 @@ def dev(
 
 
 def _settings(settings: tuple[str, ...]) -> dict[str, str]:
-    """``--set`` as key → value, with the name of a process where one is given; checked before anything is started."""
-    from cluster import config as configuration
+    """Parse and validate ``--set`` options. A key keeps its ``NAME:`` prefix, if it has one."""
+    from cluster.config import load
 
     extra: dict[str, str] = {}
     for setting in settings:
@@ -96,7 +94,7 @@ def _settings(settings: tuple[str, ...]) -> dict[str, str]:
         if not equals or "." not in key:
             raise UsageError(f"--set {setting} is not a setting", hint="write --set section.key=value")
         extra[key] = value
-        configuration.load(None, {}, {key.rpartition(":")[2]: value})
+        load(None, {}, {key.rpartition(":")[2]: value})
     return extra
 
 
@@ -109,8 +107,9 @@ def _check_names(extra: dict[str, str], plan: Plan) -> None:
 
 
 def _plan(directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None) -> Plan:
-    """What to run: as the directory was made, or new."""
-    from scheduler.units import UnitError, parse_cpu_millicores, parse_memory_bytes
+    """Load the directory's cluster layout, or create one."""
+    from cluster.quantities import UnitError
+    from scheduler.units import parse_cpu_millicores, parse_memory_bytes
 
     try:
         cpu_millicores = None if cpu is None else parse_cpu_millicores(cpu)
@@ -156,7 +155,7 @@ def _announce(facts: dict[str, Any], output: str) -> None:
 @output_option
 @click.pass_obj
 def stop(group_directory: Path, directory: Path | None, output: str) -> int:
-    """Stop a cluster: all workloads, all processes; its data stays in the directory."""
+    """Stop the cluster and all its workloads. The data stays in the directory."""
     home = (directory or group_directory).absolute()
     others = stop_detached(home)
     if output == "json":
@@ -164,5 +163,5 @@ def stop(group_directory: Path, directory: Path | None, output: str) -> int:
         return 0
     print(f"stopped; data is kept in {home}")
     if others:
-        print(f"still running, as somebody started them by hand: {', '.join(others)}; end them with SIGTERM")
+        print(f"still running, because they were started manually: {', '.join(others)}; stop them with SIGTERM")
     return 0

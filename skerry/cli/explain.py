@@ -1,5 +1,3 @@
-"""``skerry explain``."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -10,14 +8,17 @@ from scheduler.units import format_cpu, format_memory
 from skerry.cli.common import Target, call, print_json, print_table, target_options
 
 ENDED = ("complete", "failed", "stopped")
-"""States in which nothing of a job will be placed any more."""
+"""Job states in which nothing more will be placed."""
 
 
 @click.command()
 @click.argument("job")
 @target_options
 def explain(target: Target, job: str) -> int:
-    """Say why JOB is where it is, why it moved, or why it waits, node by node, with the nearest miss."""
+    """Explain why JOB was placed where it is, why it moved, or why it is pending.
+
+    Shows the result for each node, and the node that came closest to fitting.
+    """
     answer = call(target, lambda client: client.explain(job))
     if target.output == "json":
         print_json(answer)
@@ -27,7 +28,7 @@ def explain(target: Target, job: str) -> int:
         return 0
     if (nearest := answer["nearest"]) and nearest["change"] not in answer["reason"]:
         print(f"nearest: {nearest['node']}: {nearest['change']}")
-    if replaced := answer.get("replaced"):  # an older replica does not tell
+    if replaced := answer.get("replaced"):  # missing from older replicas
         print("\nmoved or restarted, newest first:")
         columns = ("allocation", "from", "to", "why")
         print_table(columns, [[row[name] or "-" for name in columns] for row in replaced])

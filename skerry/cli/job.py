@@ -1,4 +1,4 @@
-"""``skerry job ls|show|plan|update|history|promote|rollback``."""
+"""Job commands: ``skerry run``, ``stop``, ``explain`` and ``job ls|show|plan|update|history|promote|rollback``."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from skerry.limits import kernel_limits
 
 @click.group()
 def job() -> None:
-    """List, show, plan, update jobs, and go back."""
+    """Inspect, update and roll back jobs."""
 
 
 @job.command("ls")
-@click.option("--namespace", "-n", default="", help="Only those of this namespace.")
-@click.option("--state", type=click.Choice([state.value for state in JobState]), help="Only those in this state.")
+@click.option("--namespace", "-n", default="", help="Only list jobs in this namespace.")
+@click.option("--state", type=click.Choice([state.value for state in JobState]), help="Only list jobs in this state.")
 @target_options
 def list_jobs(target: Target, namespace: str, state: str | None) -> int:
-    """List all jobs, or some of them."""
+    """List jobs."""
     answer = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
     if target.output == "json":
         print_json(answer)
@@ -42,12 +42,12 @@ def list_jobs(target: Target, namespace: str, state: str | None) -> int:
 
 @job.command("show")
 @click.argument("name")
-@click.option("--limits", is_flag=True, help="Show what the kernel holds each process to (on its own machine).")
+@click.option("--limits", is_flag=True, help="Show each process's cgroup limits (only on the same machine).")
 @target_options
 def show_job(target: Target, name: str, limits: bool) -> int:
-    """Show one job and the newest attempt of each of its allocations.
+    """Show a job and the latest attempt of each of its allocations.
 
-    With --limits exits 1 when a process is held to something else than its job asks for.
+    With --limits, exits 1 if a process's cgroup limits differ from the job's.
     """
     answer = call(target, lambda client: client.job(name))
     wrong = _add_kernel_limits(answer) if limits else []
@@ -60,7 +60,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
     if "schedule" in answer:
         print(_timetable_words(answer))
     if budget := answer.get("disruptionBudget"):
-        print(f"disruption budget: {budget['available']} run, {budget['needed']} have to")
+        print(f"disruption budget: {budget['available']} available, {budget['needed']} required")
     if answer.get("reason"):
         print(answer["reason"])
     print()
@@ -77,7 +77,7 @@ def show_job(target: Target, name: str, limits: bool) -> int:
 
 
 def _timetable_words(answer: dict[str, Any]) -> str:
-    """When a job runs that runs by the clock."""
+    """Describe the schedule of a periodic job."""
     runs = [f"runs at {answer['schedule']} ({answer['timeZone']})"]
     for when, time_ms in (("last due", answer["last_run_ms"]), ("next", answer.get("next_run_ms"))):
         if time_ms:
@@ -93,9 +93,9 @@ def _moment(time_ms: int) -> str:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @target_options
 def plan_job(target: Target, file: Path) -> int:
-    """Show what submitting FILE would do, and where its allocations would go.  Changes nothing.
+    """Dry-run FILE: show what would change and where allocations would be placed.
 
-    Exits 1 when the job would be refused, 3 when some of it would wait.
+    Exits 1 if the job would be rejected, and 3 if some allocations would stay pending.
     """
     answer = call(target, lambda client: client.plan(msgspec.to_builtins(read_job_file(file))))
     if target.output == "json":
@@ -107,7 +107,7 @@ def plan_job(target: Target, file: Path) -> int:
 
 def _print_plan(answer: dict[str, Any]) -> None:
     if answer["code"]:
-        print(f"job {answer['job']} would be refused: {answer['reason']}\nhint: {answer['hint']}")
+        print(f"job {answer['job']} would be rejected: {answer['reason']}\nhint: {answer['hint']}")
         return
     print(f"job {answer['job']} would be {answer['outcome']}, as version {answer['version']}")
     for change in answer["changes"]:
@@ -115,24 +115,24 @@ def _print_plan(answer: dict[str, Any]) -> None:
     stops = {each["allocation"]: each["node"] for each in answer["stops"]}
     places = {each["allocation"]: each["node"] for each in answer["places"]}
     if due_ms := answer.get("next_run_ms"):
-        print(f"next run at {_moment(due_ms)}{'; one at this moment:' if places or answer['waiting'] else ''}")
+        print(f"next run at {_moment(due_ms)}{'; if it ran now:' if places or answer['waiting'] else ''}")
     if stops or places:
         print()
         rows = [[name, stops.get(name), places.get(name)] for name in {**stops, **places}]
         print_table(("allocation", "stops on", "starts on"), rows)
     if answer["steps"] > 1:
-        print(f"\nin {answer['steps']} steps, each once the one before is ready")
+        print(f"\nin {answer['steps']} steps, each after the previous one is ready")
     if answer["waiting"]:
-        print(f"\n{answer['waiting']} would wait: {answer['reason']}")
+        print(f"\n{answer['waiting']} would stay pending: {answer['reason']}")
 
 
 def change_words(change: dict[str, Any]) -> str:
-    """A change of a job, in the words of its file."""
+    """Format a change to one job field."""
     return f"{change['field']}: {_written(change['before'])} → {_written(change['after'])}"
 
 
 def _written(value: Any) -> str:
-    """A value as a job file in YAML may have it."""
+    """Format a value as it would appear in a YAML job file."""
     if value in (None, "", [], {}):
         return "-"
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
@@ -140,17 +140,17 @@ def _written(value: Any) -> str:
 
 @job.command("update")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--request-id", help="Name this submission; the same id asked again is the same update.")
-@click.option("--wait/--no-wait", "wait", default=False, help="Wait until the rollout is over.")
+@click.option("--request-id", help="Idempotency key: retrying with the same ID updates the job only once.")
+@click.option("--wait/--no-wait", "wait", default=False, help="Wait for the rollout to finish.")
 @click.option(
     "--wait-timeout", "wait_s", type=click.FloatRange(0, 86_400), default=600.0, show_default=True,
     help="Seconds to wait.",
 )  # fmt: skip
 @target_options
 def update_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
-    """Replace a job that exists by the one in FILE.
+    """Update an existing job from FILE.
 
-    Like `skerry run`, but refuses to create a job, and somebody else's change in between is not overwritten.
+    Unlike `skerry run`, this never creates a job and never overwrites a concurrent change.
     """
     body: dict[str, Any] = msgspec.to_builtins(read_job_file(file))
     request = request_id or new_request_id()
@@ -166,7 +166,7 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
 @click.argument("name")
 @target_options
 def job_history(target: Target, name: str) -> int:
-    """List the revisions of a job that are kept, newest first, with what each changed."""
+    """List the retained revisions of a job and what each changed, newest first."""
     answer = call(target, lambda client: client.history(name))
     if target.output == "json":
         print_json(answer)
@@ -183,10 +183,10 @@ def job_history(target: Target, name: str) -> int:
 
 @job.command("promote")
 @click.argument("name")
-@click.option("--version", type=click.IntRange(1), help="The version that was looked at; the present one if left out.")
+@click.option("--version", type=click.IntRange(1), help="The version to promote.  [default: the current one]")
 @target_options
 def promote_job(target: Target, name: str, version: int | None) -> int:
-    """Let a rollout go on past its canaries."""
+    """Promote the canaries, so that the rollout continues."""
 
     async def promote(client: Client) -> dict[str, Any]:
         return await client.promote(name, version or (await client.job(name))["version"])
@@ -196,11 +196,13 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 
 @job.command("rollback")
 @click.argument("name")
-@click.option("--to", "version", type=click.IntRange(1), help="A version of `skerry job history`; else the one before.")
-@click.option("--request-id", help="Name this call; the same id asked again is the same rollback.")
+@click.option(
+    "--to", "version", type=click.IntRange(1), help="A version from `skerry job history`.  [default: the previous]"
+)
+@click.option("--request-id", help="Idempotency key: retrying with the same ID rolls back only once.")
 @target_options
 def rollback_job(target: Target, name: str, version: int | None, request_id: str | None) -> int:
-    """Submit an earlier revision again, as a new version in the job's present size."""
+    """Roll back to an earlier revision. This creates a new version and keeps the current replica count."""
     return _told(target, call(target, lambda client: client.rollback(name, version, request_id=request_id)))
 
 
@@ -213,7 +215,9 @@ def _told(target: Target, answer: dict[str, Any]) -> int:
 
 
 def _add_kernel_limits(answer: dict[str, Any]) -> list[str]:
-    """Put what the kernel says beside each running attempt; returns the ids where it is not the spec's."""
+    """Add the cgroup limits of each running allocation to `response`; return the IDs of those that differ from
+    the job.
+    """
     wanted = answer["limits"]
     wrong = []
     for allocation in answer["allocations"]:
@@ -235,7 +239,7 @@ def _print_limits(answer: dict[str, Any]) -> None:
     for allocation in answer["allocations"]:
         if kernel := allocation.get("kernel"):
             values = [kernel[key] if kernel[key] is not None else "no limit" for key in keys]
-            verdict = "as the job asks" if kernel["equals_spec"] else "NOT as the job asks"
+            verdict = "matches the job" if kernel["equals_spec"] else "DIFFERS from the job"
             rows.append([kernel["cgroup"], *values, verdict])
     print()
     print_table(("limits of", *keys, ""), rows)

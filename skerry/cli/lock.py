@@ -1,4 +1,4 @@
-"""``skerry lock``: take, renew, give back and list distributed locks, or run a command under one."""
+"""``skerry lock``: acquire, renew, release and list distributed locks, or run a command under one."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from skerry.cli.common import Target, call, print_json, print_table, progress, t
 from skerry.errors import UsageError
 
 STOP_SHARE: Final = 0.25
-"""Of the ttl, is left to a command that is told to stop because the lock cannot be renewed."""
+"""The fraction of the TTL that a command gets to shut down when the lock cannot be renewed."""
 UPDATES_PER_TTL: Final = 20
 """How often the supervisor is sent the lock's deadline."""
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in the stubs alone
-    """Seconds, written as ``10s``, ``500ms`` or ``2m``."""
+    """A duration such as ``10s``, ``500ms`` or ``2m``."""
 
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """The text in seconds."""
+        """Convert the text to seconds."""
         if isinstance(value, float):
             return value
         try:
@@ -43,33 +43,33 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic in the stu
 
 
 def session_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--session``, as ``skerry lock acquire`` told it."""
+    """Add ``--session``, the session ID printed by ``skerry lock acquire``."""
     return click.option(
-        "--session", required=True, envvar="SKERRY_LOCK_SESSION", help="Who holds it, as `acquire` said."
+        "--session", required=True, envvar="SKERRY_LOCK_SESSION", help="The session ID printed by `acquire`."
     )(command)
 
 
 @click.group()
 def lock() -> None:
-    """Hold, renew, release, list distributed locks."""
+    """Acquire, renew, release and list distributed locks."""
 
 
 @lock.command("acquire")
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
-@click.option("--ttl", "ttl_s", type=Duration(), default=10.0, help="How long it lasts unrenewed.  [default: 10s]")
-@click.option("--wait", "wait_s", type=Duration(), help="Longest to wait for it; 0 = not at all.  [default: no end]")
+@click.option("--ttl", "ttl_s", type=Duration(), default=10.0, help="Lifetime without a renewal.  [default: 10s]")
+@click.option("--wait", "wait_s", type=Duration(), help="Maximum wait; 0 = do not wait.  [default: no limit]")
 @target_options
 def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: float, wait_s: float | None) -> int:
-    """Take the lock NAME, or wait in line for it.
+    """Acquire the lock NAME, waiting if it is held.
 
-    With a COMMAND: hold the lock until it and all its child processes have ended, and exit with
-    its code.  The command finds the
-    fencing token in SKERRY_LOCK_TOKEN, and is stopped when the lock is lost.  Without one: print
-    the token, and the session that `renew` and `release` ask for.
+    With a COMMAND, hold the lock until the command and all its child processes have exited, and return its exit code.
+    The command gets the fencing token in SKERRY_LOCK_TOKEN, and is stopped if the lock is lost.
+
+    Without a COMMAND, print the fencing token and the session ID needed by `renew` and `release`.
     """
     if not TTL_MS_MIN <= ttl_s * 1000 <= TTL_MS_MAX:
-        raise UsageError(f"--ttl {ttl_s:g}s is out of range", hint="a lock lasts 1s to 1h without a renewal")
+        raise UsageError(f"--ttl {ttl_s:g}s is out of range", hint="use a TTL between 1s and 1h")
     if command:
         return call(target, lambda client: _run_under(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command, ttl_s))
     held = call(target, lambda client: _taken(client.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
@@ -85,7 +85,7 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
 @session_option
 @target_options
 def renew_lock(target: Target, name: str, session: str) -> int:
-    """Hold the lock NAME for another ttl."""
+    """Extend the lock NAME by another TTL."""
     answer = call(target, lambda client: client.renew_lock(name, session))
     if target.output == "json":
         print_json(answer)
@@ -99,7 +99,7 @@ def renew_lock(target: Target, name: str, session: str) -> int:
 @session_option
 @target_options
 def release_lock(target: Target, name: str, session: str) -> int:
-    """Give the lock NAME back."""
+    """Release the lock NAME."""
     answer = call(target, lambda client: client.release_lock(name, session))
     if target.output == "json":
         print_json(answer)
@@ -111,7 +111,7 @@ def release_lock(target: Target, name: str, session: str) -> int:
 @lock.command("ls")
 @target_options
 def list_locks(target: Target) -> int:
-    """List the locks that are held, by whom, and how many wait."""
+    """List held locks with their holders and the number of waiters."""
     answer = call(target, lambda client: client.locks())
     if target.output == "json":
         print_json(answer)
@@ -122,7 +122,7 @@ def list_locks(target: Target) -> int:
 
 
 async def _taken(held: Lock) -> dict[str, Any]:
-    """Take the lock and leave it to the caller."""
+    """Acquire the lock without renewing it in the background, and return its details."""
     await held.acquire()
     held.keep_no_longer()
     await held.prolong()

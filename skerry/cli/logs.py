@@ -24,13 +24,13 @@ MISSING_PAUSE_S = 0.5
 @click.command()
 @click.argument("target_name", metavar="ALLOCATION|JOB")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing, across restarts, until the job ends or is stopped.")
-@click.option("--tail", type=click.IntRange(min=0), help="Begin with the last lines of each allocation, so many.")
+@click.option("--tail", type=click.IntRange(min=0), help="Start with this many of each allocation's last lines.")
 @click.option("--times", is_flag=True, help="Print the time of each line.")
 @target_options
 def logs(target: Target, target_name: str, follow: bool, tail: int | None, times: bool) -> int:
-    """Print the output of one allocation, or of all allocations of a job.
+    """Print the logs of one allocation, or of all allocations of a job.
 
-    With -o json: one object; with -f one object a line.
+    With -o json, prints one object, or one object per line when following.
     """
     as_json = target.output == "json"
     collected: list[dict[str, Any]] = []
@@ -64,7 +64,7 @@ async def _read(
                 raise
             answer = {"cursor": cursor, "lines": [], "ended": False, "errors": {name: error.code}}
         cursor, new, ended = answer["cursor"], answer["lines"], answer["ended"]
-        all_read = not new or ended or answer.get("current", False)  # who writes all the time always has something new
+        all_read = not new or ended or answer.get("current", False)  # a busy allocation always has new lines
         for allocation, why in answer["errors"].items():
             if missing.get(allocation) != why:
                 progress(f"output of {allocation} is missing: {why}")
@@ -78,12 +78,12 @@ async def _read(
                 tail = None
         if (follow and ended and not new) or (not follow and all_read):
             return
-        if missing and not new:  # its node is cut off, and what runs there runs on
+        if missing and not new:  # the node is unreachable, but the workload may still be running
             await asyncio.sleep(MISSING_PAUSE_S)
 
 
 def _last(lines: list[dict[str, Any]], number: int) -> list[dict[str, Any]]:
-    """The last `number` lines of each allocation."""
+    """Return the last `number` lines of each allocation."""
     seen: Counter[str] = Counter()
     kept = []
     for line in reversed(lines):

@@ -1,5 +1,3 @@
-"""``skerry member ls|add|remove|promote|transfer``: the replicas of the cluster."""
-
 from __future__ import annotations
 
 import re
@@ -14,19 +12,19 @@ from skerry.errors import UsageError
 
 @click.group()
 def member() -> None:
-    """List, add, remove, promote replicas; hand leadership over."""
+    """Manage replicas and transfer leadership."""
 
 
 @member.command("ls")
 @target_options
 def list_members(target: Target) -> int:
-    """List the replicas: role, address, and how far each one's log is."""
+    """List the replicas with their role, address and replication progress."""
     answer = call(target, lambda client: client.members())
     if target.output == "json":
         print_json(answer)
         return 0
     print_table(
-        ("member", "role", "address", "match", "lag", "heard", "store"),
+        ("member", "role", "address", "match", "lag", "last contact", "store"),
         [
             [
                 m["id"],
@@ -41,33 +39,33 @@ def list_members(target: Target) -> int:
         ],
     )
     if answer["leader"] is None:
-        print("no leader answers: this is what the replica that was asked knows")
+        print("no leader is reachable: this is one replica's view and may be stale")
     return 0
 
 
 @member.command("add")
 @click.argument("name", metavar="ID")
 @click.argument("links_address", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="Let it follow without a vote until it is promoted.")
+@click.option("--learner", is_flag=True, help="Add it as a non-voting learner until it is promoted.")
 @target_options
 def add_member(target: Target, name: str, links_address: str, *, learner: bool) -> int:
-    """Take in the replica ID, whose links port the others reach at HOST:PORT.
+    """Add the replica ID, whose link port is reachable at HOST:PORT.
 
-    `skerry replica --join` does this by itself.  An ID that does not run any more may be given to another machine.
+    `skerry replica --join` does this automatically. The ID of a dead replica can be reused on another machine.
     """
     if not re.fullmatch(ID_PATTERN, name):
-        raise UsageError(f"{name!r} is no id of a replica", hint="a letter, then up to 30 of a-z, 0-9 and -")
+        raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
     if not re.fullmatch(ADDRESS_PATTERN, links_address):
-        raise UsageError(f"{links_address!r} is no address", hint="write HOST:PORT, such as 192.0.2.4:7100")
+        raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
     answer = call(target, lambda client: client.add_member(name, links_address, learner=learner))
-    return _told(target, answer, f"{name} is awaited at {links_address}: start it there with `skerry replica --join`")
+    return _told(target, answer, f"{name} was added at {links_address}: start it there with `skerry replica --join`")
 
 
 @member.command("remove")
 @click.argument("name", metavar="ID")
 @target_options
 def remove_member(target: Target, name: str) -> int:
-    """Go on without the replica ID, dead or alive; its store never comes back."""
+    """Remove the replica ID, whether or not it is running. Its data directory cannot be used again."""
     return _told(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
 
 
@@ -75,18 +73,20 @@ def remove_member(target: Target, name: str) -> int:
 @click.argument("name", metavar="ID")
 @target_options
 def promote_member(target: Target, name: str) -> int:
-    """Let the replica ID vote that was added with --learner, once it has caught up."""
+    """Promote the learner ID to a voter once it has caught up."""
     answer = call(target, lambda client: client.promote_member(name))
-    return _told(target, answer, f"{name} votes as soon as it has caught up")
+    return _told(target, answer, f"{name} becomes a voter once it has caught up")
 
 
 @member.command("transfer")
-@click.option("--to", "successor", default="", metavar="ID", help="Who is to lead (default: whoever can soonest).")
+@click.option(
+    "--to", "successor", default="", metavar="ID", help="The new leader.  [default: the most up-to-date voter]"
+)
 @target_options
 def transfer(target: Target, successor: str) -> int:
-    """Hand leadership over to another voter."""
+    """Transfer leadership to another voter."""
     answer = call(target, lambda client: client.transfer(successor))
-    return _told(target, answer, f"{answer['leader']} leads")
+    return _told(target, answer, f"{answer['leader']} is the leader")
 
 
 def _told(target: Target, answer: dict[str, Any], text: str) -> int:

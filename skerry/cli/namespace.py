@@ -1,4 +1,4 @@
-"""``skerry namespace ls|show|set|rm``."""
+"""Commands that set scheduling policy: ``skerry namespace`` (quotas), ``pool`` (overcommit) and ``scheduler``."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from skerry.errors import UsageError
 
 @click.group()
 def namespace() -> None:
-    """List, show, limit and weigh namespaces."""
+    """Manage namespace quotas and weights."""
 
 
 @namespace.command("ls")
 @target_options
 def list_namespaces(target: Target) -> int:
-    """List namespaces with their quotas and what they have."""
+    """List namespaces with their quotas and usage."""
     answer = call(target, lambda client: client.namespaces())
     if target.output == "json":
         print_json(answer)
@@ -32,7 +32,7 @@ def list_namespaces(target: Target) -> int:
 @click.argument("name")
 @target_options
 def show_namespace(target: Target, name: str) -> int:
-    """Show one namespace: weight, share of the cluster, and each quota."""
+    """Show a namespace's weight, share of the cluster, quotas and usage."""
     answer = call(target, lambda client: client.namespace(name))
     if target.output == "json":
         print_json(answer)
@@ -46,13 +46,13 @@ def show_namespace(target: Target, name: str) -> int:
 @namespace.command("set")
 @click.argument("name")
 @click.argument("quotas", nargs=-1, metavar="[RESOURCE=AMOUNT|RESOURCE-]...")
-@click.option("--weight", type=click.IntRange(1), help="Of its share where others wait too.  [default: as it is, or 1]")
+@click.option("--weight", type=click.IntRange(1), help="Fair-share weight.  [default: unchanged, or 1]")
 @target_options
 def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: int | None) -> int:
-    """Limit what a namespace may have together (cpu=8 memory=16Gi allocations=100), or take a limit back (cpu-).
+    """Set a namespace's quotas (cpu=8 memory=16Gi allocations=100), or remove one (cpu-).
 
-    RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or a named one, such as example.com/fpga.
-    A lower quota stops nothing; it keeps new work waiting.
+    RESOURCE is cpu, memory, pids, ephemeral-storage, gpu, allocations, or an extended resource such as
+    example.com/fpga. Lowering a quota does not stop running allocations; new ones stay pending.
     """
     if not quotas and weight is None:
         raise UsageError("nothing to set", hint="pass RESOURCE=AMOUNT, RESOURCE- or --weight")
@@ -68,7 +68,7 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 @click.argument("name")
 @target_options
 def remove_namespace(target: Target, name: str) -> int:
-    """Take back all quotas and the weight of a namespace; its jobs stay."""
+    """Remove all quotas and the weight of a namespace. Its jobs are kept."""
     return _told(target, name, call(target, lambda client: client.remove_namespace(name)), "has no quota and weight 1")
 
 
@@ -76,13 +76,13 @@ def _parts(text: str) -> tuple[str, str]:
     name, sign, amount = text.partition("=")
     if not (name and sign and amount):
         raise UsageError(
-            f"{text!r} is no quota", hint="write RESOURCE=AMOUNT, such as cpu=8, or RESOURCE- to take it back"
+            f"{text!r} is not a valid quota", hint="write RESOURCE=AMOUNT, such as cpu=8, or RESOURCE- to remove it"
         )
     return name, amount
 
 
 def _used(shown: dict[str, Any]) -> str:
-    """``cpu 2/8, memory 1Gi/-``: what it has, and may have, of everything that it has or is limited in."""
+    """Format usage against quota, such as ``cpu 2/8, memory 1Gi/-``."""
     names = dict.fromkeys([*shown["quota"], *shown["used"]])
     return ", ".join(f"{name} {shown['used'].get(name, '0')}/{shown['quota'].get(name, '-')}" for name in names)
 

@@ -9,9 +9,10 @@ from typing import Any, TypeVar
 
 import click
 
+from cluster.quantities import UnitError
 from scheduler.model import TaintEffect
 from scheduler.taints import parse_label, parse_taint
-from scheduler.units import UnitError, format_gpu
+from scheduler.units import format_gpu
 from skerry.cli.common import POLL_S, Target, amount, call, print_json, print_table, progress, target_options
 from skerry.client import Client
 from skerry.errors import NotPlaced, UsageError
@@ -22,13 +23,13 @@ JOBS_NAMED = 3
 
 @click.group()
 def node() -> None:
-    """List, show, cordon, drain, remove, label, taint nodes."""
+    """Inspect, cordon, drain, remove, label and taint nodes."""
 
 
 @node.command("ls")
 @target_options
 def list_nodes(target: Target) -> int:
-    """List all nodes with what they offer and what is booked."""
+    """List nodes with their offered and allocated resources."""
     answer = call(target, lambda client: client.nodes())
     if target.output == "json":
         print_json(answer)
@@ -52,7 +53,7 @@ def list_nodes(target: Target) -> int:
 
 
 def _waits_for(node: dict[str, Any]) -> str:
-    """For whom the drain of a node waits, as short as a table needs it."""
+    """Summarize the jobs that a drain is waiting for, for a table cell."""
     jobs = [each["job"] for each in node.get("waits_for", ())]
     return f", waits for {', '.join(jobs[:JOBS_NAMED])}{' …' if jobs[JOBS_NAMED:] else ''}" if jobs else ""
 
@@ -61,7 +62,7 @@ def _waits_for(node: dict[str, Any]) -> str:
 @click.argument("name")
 @target_options
 def show_node(target: Target, name: str) -> int:
-    """Show one node: capacity, bookings and use (with -o json its allocations too)."""
+    """Show a node's capacity, allocated resources and usage. With -o json, also lists its allocations."""
     answer = call(target, lambda client: client.node(name))
     if target.output == "json":
         print_json(answer)
@@ -77,10 +78,10 @@ def show_node(target: Target, name: str) -> int:
         print(f"offered    {amount(answer['offered'])}")
     print(f"allocated  {amount(answer['allocated'])}")
     if over := answer["overbooked"]:
-        print(f"  more {' and '.join(over)} than it offers: it takes nothing new that needs any until enough has ended")
+        print(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
     if gpus := answer.get("gpus"):
         free = ", ".join(format_gpu(left) for left in gpus["free_thousandths"])
-        print(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free of each: {free}")
+        print(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free per GPU: {free}")
     print(f"labels     {', '.join(f'{key}={value}' for key, value in answer['labels'].items())}")
     print(f"taints     {', '.join(answer['taints']) or 'none'}")
     used = answer.get("used")
@@ -92,7 +93,7 @@ def show_node(target: Target, name: str) -> int:
 @click.argument("name")
 @target_options
 def cordon_node(target: Target, name: str) -> int:
-    """Place nothing new on the node; what runs there runs on."""
+    """Mark the node as unschedulable. Running allocations are not affected."""
     return _set(target, name, on=True)
 
 
@@ -107,13 +108,13 @@ def cordon_node(target: Target, name: str) -> int:
 )  # fmt: skip
 @target_options
 def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
-    """Place nothing new on the node, and move what runs there elsewhere.
+    """Cordon the node and migrate its allocations to other nodes.
 
-    Services move as many allocations at a time as their strategy and their disruption budget allow; batches may finish.
-    To end everything there at once, whatever budgets say, taint the node with drain=now:NoExecute.
+    Services move as fast as their update strategy and disruption budget allow. Batch jobs are left to finish. To stop
+    everything immediately, ignoring budgets, taint the node with drain=now:NoExecute.
 
-    A service is stopped even if no other node has room, unless its disruption budget forbids that. --wait names such
-    services, and exits 3 if the node is not empty or they are not running by the timeout.
+    A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
+    such services, and exits 3 if the node is not empty or they are not running by the timeout.
     """
     answer = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
     if target.output == "json":
@@ -140,7 +141,10 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
                 await asyncio.sleep(POLL_S)
                 left = await _left(client, name)
     except TimeoutError:
-        still, why = left["allocations"], "; ".join(_waiting_words(left)) or "their ends are not reported yet"
+        still, why = (
+            left["allocations"],
+            "; ".join(_waiting_words(left)) or "their exits are not reported yet",
+        )
         if not still:
             raise NotPlaced(
                 f"after {wait_s:g} s {name} is empty, but {why}",
@@ -148,7 +152,7 @@ async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
             ) from None
         raise NotPlaced(
             f"after {wait_s:g} s {len(still)} allocations are still on {name}: {why}",
-            hint=f"`skerry explain {still[0].rpartition('.')[0]}` says how its job stands; batches may finish",
+            hint=f"`skerry explain {still[0].rpartition('.')[0]}` shows the status; batch jobs are left to finish",
         ) from None
     return {**answer, **left}
 
@@ -164,7 +168,7 @@ async def _left(client: Client, name: str) -> dict[str, Any]:
 
 
 def _waiting_words(node: dict[str, Any]) -> list[str]:
-    """For whom the drain of a node waits, and why, a line a job."""
+    """Describe what a drain is waiting for, one line per job."""
     jobs = node.get("waits_for", [])
     lines = [f"waits for {each['allocations']} of {each['job']}: {each['why']}" for each in jobs[:JOBS_NAMED]]
     if jobs[JOBS_NAMED:]:
@@ -182,7 +186,7 @@ def _waiting_words(node: dict[str, Any]) -> list[str]:
 @click.argument("name")
 @target_options
 def uncordon_node(target: Target, name: str) -> int:
-    """Take the node back into placement."""
+    """Make the node schedulable again."""
     return _set(target, name, on=False)
 
 
@@ -190,9 +194,9 @@ def uncordon_node(target: Target, name: str) -> int:
 @click.argument("name")
 @target_options
 def remove_node(target: Target, name: str) -> int:
-    """Forget a lost node that never comes back.
+    """Remove a lost node permanently.
 
-    What waits for it is placed elsewhere: make sure that its machine is off, or both run.
+    Its allocations are rescheduled. Make sure that the machine is off, or they may run twice.
     """
     return _told(target, name, call(target, lambda client: client.remove_node(name)))
 
@@ -202,7 +206,7 @@ def remove_node(target: Target, name: str) -> int:
 @click.argument("labels", nargs=-1, required=True, metavar="KEY=VALUE|KEY-...")
 @target_options
 def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
-    """Give the node labels (KEY=VALUE), or take given ones back (KEY-)."""
+    """Add labels to the node (KEY=VALUE), or remove them (KEY-)."""
     put = dict(_parsed(parse_label, text) for text in labels if not text.endswith("-"))
     remove = [text[:-1] for text in labels if text.endswith("-")]
     answer = call(target, lambda client: client.label(name, put=put, remove=remove))
@@ -214,9 +218,9 @@ def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[=VALUE]:EFFECT...")
 @target_options
 def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
-    """Keep work off the node that does not tolerate the taint.
+    """Taint the node, to keep away jobs that do not tolerate the taint.
 
-    EFFECT is NoSchedule, PreferNoSchedule, or NoExecute, which also stops what runs there.
+    EFFECT is NoSchedule, PreferNoSchedule or NoExecute. NoExecute also evicts running allocations.
     """
     parsed = [_parsed(parse_taint, text) for text in taints]
     put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
@@ -229,12 +233,12 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
 @click.argument("taints", nargs=-1, required=True, metavar="KEY[:EFFECT]...")
 @target_options
 def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
-    """Take given taints back; without EFFECT, every one of the key."""
+    """Remove taints. Without EFFECT, removes every taint with that key."""
     remove = []
     for text in taints:
         key, _, effect = text.partition(":")
         if effect and effect not in tuple(TaintEffect):
-            raise UsageError(f"{effect!r} is no effect", hint=f"use one of {', '.join(TaintEffect)}, or leave it out")
+            raise UsageError(f"{effect!r} is not an effect", hint=f"use one of {', '.join(TaintEffect)}, or omit it")
         remove.append({"key": key.partition("=")[0], "effect": effect})
     answer = call(target, lambda client: client.taint(name, remove=remove))
     return _told(target, name, answer)

@@ -1,5 +1,3 @@
-"""``skerry pool ls|show|set|rm``."""
-
 from __future__ import annotations
 
 from typing import Any
@@ -11,13 +9,13 @@ from skerry.cli.common import Target, amount, call, print_json, print_table, tar
 
 @click.group()
 def pool() -> None:
-    """List, show, make and overcommit pools of nodes."""
+    """Manage node pools and overcommit."""
 
 
 @pool.command("ls")
 @target_options
 def list_pools(target: Target) -> int:
-    """List pools with what their nodes offer and what is booked."""
+    """List pools with their offered and allocated resources."""
     answer = call(target, lambda client: client.pools())
     if target.output == "json":
         print_json(answer)
@@ -36,7 +34,7 @@ def list_pools(target: Target) -> int:
 @click.argument("name")
 @target_options
 def show_pool(target: Target, name: str) -> int:
-    """Show one pool, and which of its nodes are overbooked."""
+    """Show a pool and its overbooked nodes."""
     answer = call(target, lambda client: client.pool(name))
     if target.output == "json":
         print_json(answer)
@@ -46,20 +44,20 @@ def show_pool(target: Target, name: str) -> int:
     print(f"offered    {amount(answer['offered'])}")
     print(f"allocated  {amount(answer['allocated'])}")
     if over := answer["overbooked"]:
-        print(f"overbooked {', '.join(over)}: nothing stops there; what is short goes to nobody until enough has ended")
+        print(f"overbooked {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
     return 0
 
 
 @pool.command("set")
 @click.argument("name")
-@click.option("--overcommit-cpu", "cpu", metavar="FACTOR", help="Offer so many times the CPU they have (1 to 10).")
-@click.option("--overcommit-memory", "memory", metavar="FACTOR", help="The same for memory (1 to 2).")
+@click.option("--overcommit-cpu", "cpu", metavar="FACTOR", help="CPU overcommit factor (1 to 10).")
+@click.option("--overcommit-memory", "memory", metavar="FACTOR", help="Memory overcommit factor (1 to 2).")
 @target_options
 def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> int:
-    """Make a pool, or change how far its nodes are overcommitted; what is not named stays as it is.
+    """Create a pool or change its overcommit factors. Omitted factors are unchanged.
 
-    Requests are placed against what nodes offer, limits are enforced as ever.  Lower factors stop nothing: where
-    more is booked than a node offers, nothing new gets any of that until enough has ended.
+    Overcommit affects placement only; limits are still enforced. Lowering a factor does not stop running allocations,
+    but an overbooked node accepts no new requests for that resource until enough is freed.
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
     return _told(target, name, call(target, lambda client: client.set_pool(name, factors)))
@@ -69,12 +67,12 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
 @click.argument("name")
 @target_options
 def remove_pool(target: Target, name: str) -> int:
-    """Forget what was set for a pool: its nodes offer what they have.  Nodes and jobs stay."""
+    """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
     return _told(target, name, call(target, lambda client: client.remove_pool(name)))
 
 
 def _factors(shown: dict[str, Any]) -> str:
-    """``cpu 1.5, memory 1``."""
+    """Format overcommit factors, such as ``cpu 1.5, memory 1``."""
     return ", ".join(f"{resource} {factor}" for resource, factor in shown["overcommit"].items())
 
 

@@ -1,7 +1,4 @@
-"""The root command: lazy groups, so that ``--help`` imports nothing heavy, and the exit codes.
-
-Owns: the list of commands and how errors end the process.  Must not know: what commands do.
-"""
+"""The root command: the table of subcommands, lazy loading, and the conversion of errors to exit codes."""
 
 from __future__ import annotations
 
@@ -11,32 +8,30 @@ from typing import Any
 
 import click
 
-#: command → (module below skerry.cli, attribute, one line of help)
+# Command name -> (module, attribute, one-line help). Loading lazily keeps `--help` fast.
 COMMANDS = {
-    "dev": ("dev", "dev", "Run a whole cluster on this machine; `dev stop` ends it."),
-    "replica": ("daemons", "replica", "Run one scheduler replica."),
-    "agent": ("daemons", "agent", "Run one node agent."),
-    "run": ("run", "run_job", "Submit a job file."),
-    "stop": ("run", "stop_job", "Stop a job."),
-    "status": ("status", "status", "Show the cluster's health."),
-    "job": ("job", "job", "List, show, plan, update jobs, and go back."),
-    "node": ("node", "node", "List, show, cordon, drain nodes."),
-    "namespace": ("namespace", "namespace", "Give namespaces quotas and weights."),
-    "pool": ("pool", "pool", "Make pools of nodes, and overcommit them."),
-    "scheduler": ("scheduler", "scheduler", "Choose by which profile nodes are chosen."),
-    "member": ("member", "member", "List, add, remove replicas; hand leadership over."),
-    "backup": ("backup", "backup", "Write the whole state into one file, while the cluster runs."),
-    "restore": ("backup", "restore", "Begin a cluster anew from a backup."),
-    "recover": ("backup", "recover", "Begin anew from one survivor, when the quorum is lost for good."),
-    "explain": ("explain", "explain", "Say why a job is where it is, or why it waits."),
-    "logs": ("logs", "logs", "Read the output of an allocation or a job."),
-    "lock": ("lock", "lock", "Hold distributed locks, or run a command under one."),
-    "chaos": ("chaos", "chaos", "Break the cluster on purpose, and heal it."),
-    "trace": ("trace", "trace", "Check, explain and view a recorded run."),
-    "sim": ("sim", "sim", "Run clusters in virtual time under faults drawn from seeds."),
-    "config": ("config", "config", "Show the configuration and where each value came from."),
-    "conformance": ("conformance", "conformance", "Hold the placement rules against a file of cases."),
-    "bench": ("bench", "bench", "Measure this build on this machine."),
+    "dev": ("skerry.cli.dev", "dev", "Run a local development cluster."),
+    "replica": ("skerry.cli.daemons", "replica", "Run one scheduler replica."),
+    "agent": ("skerry.cli.daemons", "agent", "Run one node agent."),
+    "run": ("skerry.cli.run", "run_job", "Submit a job file."),
+    "stop": ("skerry.cli.run", "stop_job", "Stop a job."),
+    "status": ("skerry.cli.status", "status", "Show the cluster's health."),
+    "job": ("skerry.cli.job", "job", "Inspect, update and roll back jobs."),
+    "node": ("skerry.cli.node", "node", "Inspect, cordon, drain, label and taint nodes."),
+    "namespace": ("skerry.cli.namespace", "namespace", "Manage namespace quotas and weights."),
+    "pool": ("skerry.cli.pool", "pool", "Manage node pools and overcommit."),
+    "scheduler": ("skerry.cli.scheduler", "scheduler", "Select the scheduling profile."),
+    "member": ("skerry.cli.member", "member", "Manage replicas and transfer leadership."),
+    "backup": ("skerry.cli.backup", "backup", "Save the state of a running cluster to a file."),
+    "restore": ("skerry.cli.backup", "restore", "Restore a cluster from a backup."),
+    "recover": ("skerry.cli.backup", "recover", "Rebuild a cluster from one replica after losing quorum."),
+    "explain": ("skerry.cli.explain", "explain", "Explain a job's placement, or why it is pending."),
+    "logs": ("skerry.cli.logs", "logs", "Print the logs of a job or allocation."),
+    "lock": ("skerry.cli.lock", "lock", "Use distributed locks, or run a command under one."),
+    "chaos": ("skerry.cli.chaos", "chaos", "Inject faults into a cluster, and heal it."),
+    "trace": ("skerry.cli.trace", "trace", "Check, explain and view a recorded run."),
+    "sim": ("skerry.cli.sim", "sim", "Fuzz simulated clusters with random faults."),
+    "config": ("skerry.cli.config", "config", "Show the configuration and where each value came from."),
 }
 
 
@@ -44,7 +39,7 @@ class LazyGroup(click.Group):
     """Imports a command's module only when that command is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Names in the order of `COMMANDS`."""
+        """Return the command names in the order of `COMMANDS`."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -52,7 +47,7 @@ class LazyGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         module, attribute, _ = COMMANDS[cmd_name]
-        command: click.Command = getattr(importlib.import_module(f"skerry.cli.{module}"), attribute)
+        command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -68,16 +63,16 @@ class LazyGroup(click.Group):
 )
 @click.version_option(package_name="skerry", prog_name="skerry")
 def root() -> None:
-    """Skerry places and runs work while the network breaks into islands, and shows what happened."""
+    """Skerry: a distributed scheduler that keeps working through network partitions, with built-in chaos testing."""
 
 
-def run(arguments: list[str]) -> int:
-    """Run the command line; returns the exit code of DESIGN.md §13."""
+def run(arguments: list[str], command: click.Command = root, name: str = "skerry") -> int:
+    """Run the command line and return the exit code; see `skerry.errors`."""
     from raft.errors import SkerryError
     from skerry import errors
 
     try:
-        result: Any = root.main(args=arguments, prog_name="skerry", standalone_mode=False)
+        result: Any = command.main(args=arguments, prog_name=name, standalone_mode=False)
         return result if isinstance(result, int) else errors.OK
     except click.exceptions.Exit as end:
         return end.exit_code
@@ -108,7 +103,7 @@ def run(arguments: list[str]) -> int:
 
 
 def show_error(error: Any, arguments: list[str]) -> None:
-    """One clear error: for people on standard error, with ``-o json`` one object on standard output."""
+    """Print an error to standard error and, with ``-o json``, also as a JSON object to standard output."""
     from skerry.errors import exit_code
 
     if wants_json(arguments):
@@ -121,11 +116,11 @@ def show_error(error: Any, arguments: list[str]) -> None:
     if error.hint:
         print(f"hint: {error.hint}", file=sys.stderr)
     if error.outcome == "unknown" and error.retryable:
-        resolves = "; the same --request-id asked again resolves it" if error.details.get("request_id") else ""
+        resolves = "; retry with the same --request-id to find out" if error.details.get("request_id") else ""
         print(f"outcome: unknown{resolves}", file=sys.stderr)
 
 
 def wants_json(arguments: list[str]) -> bool:
-    """Whether the command line asked for JSON output."""
+    """Return whether the arguments request JSON output."""
     joined = " ".join(arguments)
     return any(form in joined for form in ("-o json", "-ojson", "--output json", "--output=json"))

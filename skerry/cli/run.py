@@ -1,5 +1,3 @@
-"""``skerry run`` and ``skerry stop``."""
-
 from __future__ import annotations
 
 import asyncio
@@ -12,8 +10,7 @@ import click
 import msgspec
 
 from scheduler import jobfile
-from scheduler.jobspec import JobSpec
-from scheduler.jobupdate import READY_S
+from scheduler.jobspec import READY_S, JobSpec
 from scheduler.model import JOB_FILE_BYTES_MAX
 from skerry.cli.common import POLL_S, Target, call, exit_words, print_json, progress, target_options
 from skerry.client import Client, new_request_id
@@ -22,13 +19,13 @@ from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 ENDED_STATES = {"complete", "failed"}
 FINAL_STATES = ENDED_STATES | {"stopped", "scheduled"}
 STDIN = Path("-")
-PATIENCE_S = 2.0
-"""How long nothing has to change before a command that waits says why."""
+STALL_NOTICE_S = 2.0
+"""How long a job must make no progress before ``--wait`` prints the reason."""
 
 
 @click.command("run")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--request-id", help="Name this submission; the same id asked again is the same job.")
+@click.option("--request-id", help="Idempotency key: retrying with the same ID submits the job only once.")
 @click.option("--wait/--no-wait", "wait", default=False, help="Wait until a service is ready or a batch is complete.")
 @click.option(
     "--wait-timeout",
@@ -40,12 +37,12 @@ PATIENCE_S = 2.0
 )
 @target_options
 def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait_s: float) -> int:
-    """Submit the job FILE (TOML, YAML or JSON); - reads standard input.
+    """Submit the job in FILE (TOML, YAML or JSON); use - for standard input.
 
     A service is ready when all its allocations have been running for minReadySeconds (default 5).
 
-    Exit codes: 0 done; 1 refused, or with --wait the job failed, is crash-looping or was stopped; 3 accepted, but not
-    ready or complete in time; 4 no leader; 6 unknown: ask again with the same --request-id.
+    Exit codes: 0 success; 1 rejected, or with --wait the job failed, is crash-looping or was stopped; 3 accepted, but
+    not ready or complete in time; 4 no leader; 6 unknown outcome: retry with the same --request-id.
     """
     spec = read_job_file(file)
     request = request_id or new_request_id()
@@ -65,15 +62,17 @@ async def submit_and_wait(
     client: Client, body: dict[str, Any], request_id: str, wait: bool, wait_s: float,
     expected_version: int | None = None,
 ) -> dict[str, Any]:  # fmt: skip
-    """Submit, then with `wait` poll until the job is where its kind should be.
+    """Submit a job and, with `wait`, poll until it is ready or complete.
 
     Raises:
-        NotPlaced, NotComplete: the time is up; the message says what the job waits for.
-        JobFailed: the job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
+        NotPlaced, NotComplete: The wait timed out.
+        JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
     answer = await client.submit(body, request_id=request_id, expected_version=expected_version)
     if answer.get("outcome") == "unchanged" and answer["state"] in ENDED_STATES:
-        progress(f"job {answer['job']} has ended and is unchanged: to run it anew, `skerry stop {answer['job']}` first")
+        progress(
+            f"job {answer['job']} has ended and is unchanged: to run it again, `skerry stop {answer['job']}` first"
+        )
     if not wait:
         return answer
     progress(f"job {answer['job']} accepted at index {answer['index']}; waiting for it")
@@ -88,21 +87,21 @@ async def submit_and_wait(
                 if (line := _tally(shown)) != last:
                     progress(f"  {line}")
                     last, since, told = line, time.monotonic(), False
-                elif shown.get("reason") and not told and time.monotonic() - since > PATIENCE_S:
+                elif shown.get("reason") and not told and time.monotonic() - since > STALL_NOTICE_S:
                     progress(f"  {shown['reason']}")
                     told = True
                 if _wait_is_over(shown, body, unchanged_s=time.monotonic() - since):
                     break
                 await asyncio.sleep(POLL_S)
     except asyncio.CancelledError:
-        progress(f"job {answer['job']} goes on; `skerry stop {answer['job']}` ends it")
+        progress(f"job {answer['job']} keeps running; stop it with `skerry stop {answer['job']}`")
         raise
     except TimeoutError:
         explained = await client.explain(answer["job"])
         late = NotComplete if body["kind"] == "batch" and answer["state"] == "running" else NotPlaced
         raise late(
             f"job {answer['job']} was accepted at index {answer['index']}, but after {wait_s:g} s it is {last}",
-            hint=f"{explained.get('reason')}; `skerry explain {answer['job']}` says more",
+            hint=f"{explained.get('reason')}; see `skerry explain {answer['job']}`",
             job=answer["job"],
             index=answer["index"],
         ) from None
@@ -156,20 +155,20 @@ def _tally(shown: dict[str, Any]) -> str:
 
 
 def rollout_words(shown: dict[str, Any]) -> str:
-    """How far a rollout is."""
+    """Describe the progress of a rollout."""
     rollout, wanted = shown["rollout"], shown["replicas"]
     told = f"revision {rollout['revision']} {rollout['phase']}: {rollout['updated']} of {wanted} replaced"
     if rollout["phase"] == "canary":
-        return f"{told}; `skerry job promote {shown['job']}` goes on, `skerry job rollback {shown['job']}` goes back"
+        return f"{told}; next, run `skerry job promote {shown['job']}` or `skerry job rollback {shown['job']}`"
     return f"{told}, {rollout['ready']} ready"
 
 
 def read_job_file(file: Path) -> JobSpec:
-    """The job of a file; ``-`` is standard input.
+    """Read and validate a job file; ``-`` is standard input.
 
     Raises:
-        UsageError: the file cannot be read.
-        JobFileError: its content is wrong; the message names the field.
+        UsageError: The file cannot be read.
+        JobFileError: The content is invalid.
     """
     if file == STDIN:
         return _checked(sys.stdin.buffer.read(JOB_FILE_BYTES_MAX + 1))
@@ -183,13 +182,13 @@ def read_job_file(file: Path) -> JobSpec:
 
 def _checked(data: bytes, **options: str) -> JobSpec:
     spec = jobfile.parse_job(data, **options)
-    jobfile.resolve(spec)  # units and contradictions are refused here too, before anything is sent
+    jobfile.resolve(spec)  # report bad units and contradictions before contacting the cluster
     return spec
 
 
 @click.command("stop")
 @click.argument("job")
-@click.option("--request-id", help="Name this call; the same id asked again is the same stop.")
+@click.option("--request-id", help="Idempotency key: retrying with the same ID stops the job only once.")
 @target_options
 def stop_job(target: Target, job: str, request_id: str | None) -> int:
     """Stop every allocation of JOB (name, or namespace/name)."""

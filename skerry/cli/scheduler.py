@@ -1,31 +1,29 @@
-"""``skerry scheduler show|set|rm``."""
-
 from __future__ import annotations
 
 import click
 
 from skerry.cli.common import Target, call, print_json, print_table, target_options
 
-_namespace = click.option("--namespace", metavar="NAME", help="Of its jobs.  [default: of the whole cluster]")
+_namespace = click.option("--namespace", metavar="NAME", help="Apply to this namespace.  [default: the cluster]")
 
 
 @click.group()
 def scheduler() -> None:
-    """Choose by which profile nodes are chosen: spread, binpack, balanced, fragmentation."""
+    """Select the scheduling profile: spread, binpack, balanced or fragmentation."""
 
 
 @scheduler.command("show")
 @target_options
 def show_scheduler(target: Target) -> int:
-    """Show the profile of the cluster, those of namespaces, and which there are."""
+    """Show the profiles of the cluster and of namespaces, and list the available ones."""
     answer = call(target, lambda client: client.scheduler())
     if target.output == "json":
         print_json(answer)
         return 0
-    print(f"the cluster's profile is {answer['profile']}, of {', '.join(answer['profiles'])}")
+    print(f"the cluster's profile is {answer['profile']}; available: {', '.join(answer['profiles'])}")
     chosen = dict.fromkeys((answer["profile"], *answer["namespaces"].values()))
     if missing := [profile for profile in chosen if profile not in answer["profiles"]]:
-        print(f"not installed at the replica that was asked, which places by spread instead: {', '.join(missing)}")
+        print(f"not installed on the responding replica, which uses spread instead: {', '.join(missing)}")
     if answer["namespaces"]:
         print_table(("namespace", "profile"), [list(row) for row in answer["namespaces"].items()])
     return 0
@@ -36,7 +34,7 @@ def show_scheduler(target: Target) -> int:
 @_namespace
 @target_options
 def set_profile(target: Target, profile: str, namespace: str | None) -> int:
-    """Place new work by PROFILE; a job's own schedulerName goes before it.  Nothing that runs is moved."""
+    """Use PROFILE for new placements. A job's schedulerName overrides it. Running allocations are not moved."""
     return _choose(target, profile, namespace)
 
 
@@ -44,7 +42,7 @@ def set_profile(target: Target, profile: str, namespace: str | None) -> int:
 @_namespace
 @target_options
 def remove_profile(target: Target, namespace: str | None) -> int:
-    """Take a choice back: a namespace has the cluster's profile then, and the cluster spread."""
+    """Reset the profile: a namespace falls back to the cluster's, and the cluster to spread."""
     return _choose(target, None, namespace)
 
 

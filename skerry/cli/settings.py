@@ -1,8 +1,3 @@
-"""Configuration flags that every process shares: ``--config`` and ``--set``.
-
-Owns: turning flags into the top layer of the configuration.  Must not know: its keys.
-"""
-
 from __future__ import annotations
 
 import os
@@ -12,12 +7,12 @@ from typing import Any
 
 import click
 
-from cluster import config as configuration
+from cluster.config import Loaded, load
 from skerry.errors import UsageError
 
 
 def settings_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """``--config FILE`` and ``--set SECTION.KEY=VALUE``."""
+    """Add ``--config FILE`` and ``--set SECTION.KEY=VALUE``."""
     command = click.option(
         "--set", "settings", multiple=True, metavar="SECTION.KEY=VALUE", help="Set one configuration key; repeatable."
     )(command)
@@ -29,12 +24,12 @@ def settings_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[str, object]) -> configuration.Loaded:
-    """Defaults, then the file, then the environment, then the flags.
+def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[str, object]) -> Loaded:
+    """Load the configuration, with `named` flags and ``--set`` values taking precedence.
 
     Raises:
-        UsageError: a ``--set`` has no ``=``.
-        ConfigError: a value is wrong; the message names where it came from.
+        UsageError: A ``--set`` has no ``=``.
+        ConfigError: A value is invalid.
     """
     flags: dict[str, str] = {key: str(value) for key, value in named.items() if value is not None}
     for setting in settings:
@@ -42,4 +37,4 @@ def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[s
         if not equals:
             raise UsageError(f"--set {setting} has no value", hint="write --set section.key=value")
         flags[key.strip()] = value
-    return configuration.load(file, os.environ, flags)
+    return load(file, os.environ, flags)

@@ -1,7 +1,4 @@
-"""``skerry sim``: campaigns of simulated runs, one run with its trace, and the deliberate bugs.
-
-Owns: the options and exit codes of these commands.  Must not know: how a seed is run or judged.
-"""
+"""``skerry sim``: fuzz campaigns, single simulated runs, mutation testing and model checking."""
 
 from __future__ import annotations
 
@@ -27,31 +24,31 @@ INTERRUPTED = 130
 
 
 def run_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """What a run is made of, beyond its seed."""
+    """Add the options that override what a seed would choose."""
     for option in (
-        click.option("--policy", type=click.Choice(["fifo", "random", "pct"]), help="Order of what is ready to run."),
-        click.option("--faults", help="Of a seed's faults, only those of these numbers: 0,3 or none."),
-        click.option("--transport", type=click.Choice(["direct", "http"]), help="Else 5 % of the seeds use http."),
-        click.option("--break", "breaks", multiple=True, help="Plant a deliberate bug; see `skerry sim breaks`."),
+        click.option("--policy", type=click.Choice(["fifo", "random", "pct"]), help="Task scheduling policy."),
+        click.option("--faults", help="Inject only these of the seed's faults, such as 0,3 or none."),
+        click.option("--transport", type=click.Choice(["direct", "http"]), help="[default: http for 5% of seeds]"),
+        click.option("--break", "breaks", multiple=True, help="Enable a deliberate bug; see `skerry sim breaks`."),
     ):
         command = option(command)
     return command
 
 
 @click.group(invoke_without_command=True)
-@click.option("--seeds", type=click.IntRange(1, SEEDS_MAX), help=f"How many seeds.  [default: {SEEDS_DEFAULT}]")
+@click.option("--seeds", type=click.IntRange(1, SEEDS_MAX), help=f"Number of seeds.  [default: {SEEDS_DEFAULT}]")
 @click.option("--from", "first", type=click.IntRange(0), default=0, show_default=True, help="The first seed.")
-@click.option("--seed", type=click.IntRange(0), help="This seed alone.")
+@click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
 @click.option(
     "--out", type=click.Path(path_type=Path, file_okay=False), help="With --seed: write the run's trace here."
 )
-@click.option("--plan", "show_plan", is_flag=True, help="With --seed: show what the seed stands for; run nothing.")
-@click.option("--fail-fast", is_flag=True, help="End at the first failing seed.")
-@click.option("--shrink/--no-shrink", default=True, show_default=True, help="Shorten the first failure.")
+@click.option("--plan", "show_plan", is_flag=True, help="With --seed: show the seed's plan without running it.")
+@click.option("--fail-fast", is_flag=True, help="Stop at the first failing seed.")
+@click.option("--shrink/--no-shrink", default=True, show_default=True, help="Minimize the first failure.")
 @click.option(
     "--compare",
     type=click.IntRange(0, SEEDS_MAX),
-    help=f"Run so many seeds again in another process, and compare.  [default: {COMPARED_DEFAULT} of a campaign]",
+    help=f"Check determinism by rerunning this many seeds in another process.  [default: {COMPARED_DEFAULT}]",
 )
 @run_options
 @output_option
@@ -72,20 +69,20 @@ def sim(
     policy: Any,
     output: str,
 ) -> int:
-    """Run whole clusters in virtual time, under faults drawn from seeds, and judge them.
+    """Fuzz simulated clusters with random faults and check their invariants.
 
-    Each seed stands for a cluster of 3 to 5 replicas and at least 4 agents, a load of at least 50 jobs, and at least
-    3 faults.  The same seed is the same run, byte for byte.  Exits 1 when a seed fails, 6 when nothing failed and
-    something could not be decided.
+    Each seed determines a cluster of 3 to 5 replicas and at least 4 agents, at least 50 jobs, and at least 3 faults.
+    The same seed always gives the same run, byte for byte. Exits 1 if a seed fails, and 6 if nothing failed but some
+    check was inconclusive.
     """
     if ctx.invoked_subcommand is not None:
         return OK
     from chaos.sim.swarm.repro import Wanted, parse_faults
 
     if seed is not None and seeds is not None:
-        raise UsageError("give --seeds or --seed, not both", hint="--from moves the first of --seeds")
+        raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
     if seed is None and (out is not None or show_plan or faults is not None):
-        raise UsageError("--out, --plan and --faults belong to one seed", hint="pass --seed")
+        raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
     wanted = Wanted(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
     if seed is not None and show_plan:
         return _show_plan(wanted, seed, output)
@@ -102,12 +99,14 @@ def sim(
 @click.option(
     "--docs",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Measure how many seeds each survives, and rewrite its row in the table of this document.",
+    help="Measure how many seeds each mutation survives, and update the table in this document.",
 )
-@click.option("--starts", type=click.IntRange(1, 5), default=5, show_default=True, help="With --docs: campaigns each.")
+@click.option(
+    "--starts", type=click.IntRange(1, 5), default=5, show_default=True, help="With --docs: campaigns for each."
+)
 @output_option
 def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
-    """List the deliberate bugs and the checker that must catch each, or measure how soon it does."""
+    """List the mutations (deliberate bugs) and the checker that must catch each, or measure how quickly it does."""
     from chaos.breaks import BREAKS, find_breaks
     from chaos.errors import BreakUnknown
 
@@ -121,12 +120,16 @@ def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, outpu
         found = [{"name": each.name, "checker": each.checker, "lesson": each.lesson} for each in rows]
         print_json({"breaks": found})
     else:
-        print_table(("break", "caught by", "what is wrong"), [(each.name, each.checker, each.lesson) for each in rows])
+        print_table(
+            ("mutation", "caught by", "what is wrong"), [(each.name, each.checker, each.lesson) for each in rows]
+        )
     return OK
 
 
 def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
-    """Exit 1 when a campaign did not find its break, or the same seed fails without it; each row is kept at once."""
+    """Measure each mutation and update its row in `docs`. Exit 1 if one is missed, or its seed also fails without
+    it.
+    """
     import msgspec
 
     from chaos.sim.swarm.catching import STARTS, catch, markdown
@@ -141,20 +144,20 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
         print_json({"breaks": msgspec.to_builtins(found)})
     else:
         rows = [(each.name, each.checker, str(each.seeds_median), "yes" if each.caught else "no") for each in found]
-        print_table(("break", "caught by", "seeds (median)", "always"), rows)
+        print_table(("mutation", "caught by", "seeds (median)", "always"), rows)
     return OK if all(each.caught for each in found) else FAILED
 
 
 @sim.command("exhaustive")
 @click.argument("scopes", nargs=-1, metavar="[SCOPE]...")
 @click.option(
-    "--states", type=click.IntRange(1), default=5_000_000, show_default=True, help="End a scope after so many states."
+    "--states", type=click.IntRange(1), default=5_000_000, show_default=True, help="Limit on states per scope."
 )
 @output_option
 def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
-    """Visit every state of three consensus cores within small bounds, instead of those that seeds lead to.
+    """Model-check Raft: visit every state of a three-replica cluster within small bounds.
 
-    Exits 1 when an invariant does not hold in one of them, and tells the shortest way there.
+    Exits 1 if an invariant is violated, and prints the shortest path to the violation.
     """
     import msgspec
 
@@ -162,16 +165,16 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
     from chaos.exhaustive.search import explored
 
     if unknown := [name for name in scopes if name not in SCOPES]:
-        raise UsageError(f"there is no scope {unknown[0]!r}", hint=f"there are: {', '.join(SCOPES)}")
+        raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
     found = explored(scopes or (MILLION,), states)
     if output == "json":
         print_json(msgspec.to_builtins(found))
     else:
         rows = [
-            (each.scope, str(each.states), "all" if each.complete else "first", str(each.depth), f"{each.wall_s:.1f} s")
+            (each.scope, str(each.states), "yes" if each.complete else "no", str(each.depth), f"{each.wall_s:.1f} s")
             for each in found.scopes
         ]
-        print_table(("scope", "states", "of them", "depth", "took"), rows)
+        print_table(("scope", "states", "complete", "depth", "time"), rows)
         for each in found.scopes:
             if each.violated:
                 print("\n".join([f"{each.violated}: {each.why}", *[f"  {line}" for line in each.path]]))
@@ -182,7 +185,7 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 @click.argument("seeds", nargs=-1, type=click.IntRange(0))
 @run_options
 def digests(seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any) -> int:
-    """The digests of whole traces, for the comparison of two processes."""
+    """Print the trace digest of each seed, for the determinism check."""
     from chaos.sim.swarm.campaign import Campaign
     from chaos.sim.swarm.interruption import interruption
     from chaos.sim.swarm.repro import Wanted, parse_faults
@@ -215,13 +218,13 @@ def _carry_out(wanted: Wanted, seeds: range, sample: int, out: Path | None, *, f
 
 
 def _spread(seeds: range, count: int) -> Sequence[int]:
-    """`count` of the seeds, evenly over all of them."""
+    """Pick `count` evenly spaced seeds."""
     count = min(count, len(seeds))
     return [seeds[number * len(seeds) // count] for number in range(count)]
 
 
 def _options(wanted: Wanted) -> list[str]:
-    """The same wishes as options, for the process that runs seeds again."""
+    """Convert the overrides to command-line options for the determinism check's second process."""
     return wanted.line(0).split()[4:]
 
 

@@ -1,4 +1,4 @@
-"""``skerry status``."""
+"""Cluster administration commands: ``skerry status``, ``member``, ``backup``, ``restore`` and ``recover``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from skerry.errors import FAILED, OK
 @click.command()
 @target_options
 def status(target: Target) -> int:
-    """Show the cluster's health: one sentence first, then replicas and nodes.
+    """Show the health of the cluster, its replicas and its nodes.
 
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
     unavailable (it accepts no writes). Exits 1 when it is unavailable.
@@ -32,7 +32,8 @@ def status(target: Target) -> int:
             "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",
         )  # fmt: skip
         print_table(
-            ("replica", *columns[1:]), [[known.get(c) for c in columns] for known in map(_known, answer["replicas"])]
+            ("replica", *columns[1:-1], "version"),
+            [[known.get(c) for c in columns] for known in map(_known, answer["replicas"])],
         )
         print()
         print_table(
@@ -46,7 +47,7 @@ def status(target: Target) -> int:
 
 
 def _known(row: dict[str, Any]) -> dict[str, Any]:
-    """What there is to show of a replica: of one that did not answer, nothing else is known."""
+    """Return a replica's row, reduced to ID and role if the replica is unreachable."""
     return {"id": row["id"], "role": row["role"]} if row["role"] == "unreachable" else row
 
 

@@ -1,4 +1,4 @@
-"""``skerry trace check|explain|fetch``."""
+"""``skerry trace check|explain|fetch|view``."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from skerry.errors import FAILED, OK, UsageError
 
 @click.group()
 def trace() -> None:
-    """Check, explain and view a recorded run (a folder of *.jsonl)."""
+    """Check, explain and view a recorded run (a directory of *.jsonl files)."""
 
 
 @trace.command()
@@ -52,13 +52,13 @@ def check(directory: Path, output: str, verbose: bool) -> int:
 
 @trace.command()
 @click.option(
-    "--out", required=True, type=click.Path(path_type=Path, file_okay=False), help="Folder to bring the trace to."
+    "--out", required=True, type=click.Path(path_type=Path, file_okay=False), help="Directory to download into."
 )
 @target_options
 def fetch(target: Target, out: Path) -> int:
-    """Bring the trace of a cluster elsewhere into a folder, through the API of its replicas.
+    """Download the trace of a remote cluster through its API.
 
-    What the folder holds already is kept, and goes on where it ended.
+    Files that were partly downloaded before are resumed.
     """
     import asyncio
 
@@ -66,7 +66,7 @@ def fetch(target: Target, out: Path) -> int:
 
     found = asyncio.run(fetch_trace(target.addresses, token=target.token, out=out))
     for url in found.unreachable:
-        progress(f"{url} does not answer; its files are missing unless another replica has them")
+        progress(f"{url} is unreachable; its files are missing unless another replica has them")
     if target.output == "json":
         print_json(msgspec.to_builtins(found))
     else:
@@ -79,7 +79,7 @@ def fetch(target: Target, out: Path) -> int:
 @output_option
 @verbose_option
 def explain(directory: Path, output: str, verbose: bool) -> int:
-    """Tell the story of the trace in DIRECTORY; --verbose adds the event IDs behind each sentence."""
+    """Summarize the trace in DIRECTORY in plain sentences; --verbose adds the event IDs behind each."""
     from chaos.trace.explain import explain_directory
 
     sentences = explain_directory(directory)
@@ -90,7 +90,7 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
         more = f" +{len(sentence.refs) - REFS_SHOWN}" if len(sentence.refs) > REFS_SHOWN else ""
         print(f"{sentence.text}  [{', '.join(sentence.refs[:REFS_SHOWN])}{more}]" if verbose else sentence.text)
     if not sentences:
-        progress("the trace holds nothing to tell")
+        progress("the trace has no notable events")
     return OK
 
 
@@ -99,9 +99,9 @@ def explain(directory: Path, output: str, verbose: bool) -> int:
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="The HTML file to write.")
 @output_option
 def view(directory: Path, out: Path, output: str) -> int:
-    """Write the trace in DIRECTORY as one HTML page: lanes, messages, faults, causes, the story.
+    """Render the trace in DIRECTORY as an HTML timeline of messages, faults and their causes.
 
-    The page needs nothing but a browser: no network, no other file.
+    The page is self-contained and works offline.
     """
     from chaos.view.page import view_directory
 

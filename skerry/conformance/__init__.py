@@ -1,1 +1,1 @@
-"""Placement rules held against tables of answers: the same functions that place, asked case by case."""
+"""Compare Skerry's placement rules with kube-scheduler's test cases."""

@@ -12,10 +12,10 @@ from raft.errors import SkerryError
 from scheduler.dimensions import RESOURCES
 from scheduler.engine import between, filters, scores
 from scheduler.engine.drafts import Drafter
-from scheduler.engine.flights import request_for
 from scheduler.engine.groups import Crowd, passing
 from scheduler.engine.normal import SCALE
 from scheduler.errors import JobFileError
+from scheduler.state.views import request_for
 from skerry.conformance.schema import Case, read_case
 from skerry.conformance.translate import NOW_MS, Cluster, Unsupported, job, missing_features
 

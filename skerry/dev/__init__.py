@@ -1,1 +1,1 @@
-"""`skerry dev`: a cluster of real processes on one machine."""
+"""`skerry dev`: a local cluster of real processes."""

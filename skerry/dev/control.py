@@ -1,7 +1,7 @@
-"""The control socket of a development cluster: kill, start, pause, resume, stop, pids.
+"""Control a development cluster through its supervisor's Unix socket, and present clusters to the scenario runner.
 
-Owns: its protocol (one JSON object a line, each way) and both ends of it.
-Must not know: what the processes are.
+The protocol is one JSON object per line in each direction. The operations are kill, start, pause, resume, pids and
+stop.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ Handler = Callable[[str, str], Awaitable[dict[str, Any]]]
 
 
 def short_path(directory: Path, descriptor: int) -> str:
-    """A path to the socket that fits the kernel's 108 bytes, however long `directory` is."""
+    """Return a path to the socket that fits the kernel's 108-byte limit, however long `directory` is."""
     long = str((directory / SOCKET).absolute())
     return long if len(long.encode()) < 100 else f"/proc/self/fd/{descriptor}/{SOCKET}"
 
 
 class ControlServer:
-    """Answers one request a line with what `handler(op, name)` returns."""
+    """Serves the control socket, passing each request to ``handler(op, name)``."""
 
     def __init__(self, directory: Path, handler: Handler) -> None:
         self._directory = directory
@@ -37,7 +37,7 @@ class ControlServer:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen; the socket is the owner's alone."""
+        """Listen on a socket that only its owner can use."""
         (self._directory / SOCKET).unlink(missing_ok=True)
         descriptor = os.open(self._directory, os.O_PATH | os.O_DIRECTORY)
         before = os.umask(0o177)
@@ -49,7 +49,7 @@ class ControlServer:
             os.close(descriptor)
 
     async def close(self) -> None:
-        """Stop listening and remove the socket, if it is ours."""
+        """Stop listening and remove the socket, if this server created it."""
         if self._server is not None:
             self._server.close()
             (self._directory / SOCKET).unlink(missing_ok=True)
@@ -60,7 +60,7 @@ class ControlServer:
                 writer.write(json.dumps(await self._answer(line)).encode() + b"\n")
                 await writer.drain()
         except (ConnectionError, ValueError):
-            pass  # the caller went away, or sent a line past the limit
+            pass  # the client disconnected, or sent an oversized line
         finally:
             writer.close()
 
@@ -77,13 +77,13 @@ class ControlServer:
 
 
 class DevControl:
-    """The other end: what scenarios and `skerry dev stop` use."""
+    """The client of the control socket, used by scenarios and `skerry dev stop`."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     async def kill(self, name: str) -> None:
-        """SIGKILL one process; returns once it is gone."""
+        """Send SIGKILL to a process and wait for it to exit."""
         await self.ask("kill", name)
 
     async def start(self, name: str) -> None:
@@ -91,35 +91,35 @@ class DevControl:
         await self.ask("start", name)
 
     async def pause(self, name: str) -> None:
-        """SIGSTOP one process."""
+        """Send SIGSTOP to a process."""
         await self.ask("pause", name)
 
     async def resume(self, name: str) -> bool:
-        """SIGCONT one process; returns whether it was paused."""
+        """Send SIGCONT to a process, and return whether it was paused."""
         return bool((await self.ask("resume", name)).get("was_paused"))
 
     async def pids(self) -> dict[str, int]:
-        """Process name → pid, of those that run."""
+        """Return the PIDs of the running processes, by name."""
         found: dict[str, int] = (await self.ask("pids"))["pids"]
         return found
 
     async def stop(self) -> list[str]:
-        """Ask the whole cluster to end; returns as soon as it begins to, with who was started by hand and runs on."""
-        others: list[str] = (await self.ask("stop")).get("others", [])  # none of a supervisor that is older than this
+        """Start shutting the cluster down, and return the manually started processes, which keep running."""
+        others: list[str] = (await self.ask("stop")).get("others", [])  # missing from older supervisors
         return others
 
     async def ask(self, op: str, name: str = "") -> dict[str, Any]:
-        """One request.
+        """Send one request and return the response.
 
         Raises:
-            DevError: nobody listens, or the supervisor refused.
+            DevError: The supervisor is unreachable or rejected the request.
         """
         try:
             async with asyncio.timeout(ANSWER_S):
                 answer = await self._exchange({"op": op, "name": name})
         except (OSError, TimeoutError, ValueError) as error:
             raise DevError(
-                f"the cluster of {self._directory} does not answer: {error or 'timed out'}",
+                f"the cluster of {self._directory} does not respond: {error or 'timed out'}",
                 hint="is `skerry dev` running there?",
             ) from None
         if not answer.pop("ok", False):

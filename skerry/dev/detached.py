@@ -1,11 +1,9 @@
-"""A development cluster in the background: start it, wait until it is ready, stop it.
-
-Owns: the supervisor's process as its starter sees it.  Must not know: what the supervisor does.
-"""
+"""Start, find and stop a development cluster that runs in the background."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import json
 import os
@@ -27,16 +25,16 @@ START_S = 120.0
 STOP_S = 60.0
 POLL_S = 0.1
 OTHER_MARKS = ("ready:", "  ", "for other", "try:", "{", "error:", "hint:")
-"""Beginnings of the supervisor's announcement and of its last words, which are not progress."""
+"""Prefixes of the supervisor's output lines that are not progress messages."""
 
 
 def facts_of(directory: Path) -> dict[str, Any] | None:
-    """``dev.json`` of `directory` if a cluster runs there, else None.
+    """Return the content of ``dev.json`` if a cluster is running in `directory`, otherwise None.
 
-    A file that a killed supervisor left behind does not count: the supervisor holds a lock.
+    A file left by a killed supervisor is ignored, because its lock is no longer held.
 
     Raises:
-        DevError: the file is damaged.
+        DevError: The file is corrupt.
     """
     file = directory / "dev.json"
     try:
@@ -49,7 +47,7 @@ def facts_of(directory: Path) -> dict[str, Any] | None:
 
 
 def lock_is_held(directory: Path) -> bool:
-    """Whether a supervisor lives in `directory`."""
+    """Return whether a supervisor is running in `directory`."""
     try:
         descriptor = os.open(directory / LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
@@ -64,18 +62,18 @@ def lock_is_held(directory: Path) -> bool:
 
 
 def start_detached(directory: Path, arguments: Sequence[str], say: Callable[[str], None]) -> dict[str, Any]:
-    """Run ``skerry dev`` with `arguments` in the background; returns its facts once it is ready.
+    """Run ``skerry dev`` in the background, and return its ``dev.json`` once it is ready.
 
     Raises:
-        DevError: it runs already, ended, or was not ready in time.
+        DevError: A cluster is already running, or the new one exited or was not ready in time.
     """
     if facts_of(directory):
         raise DevError(
-            f"a cluster runs in {directory} already", hint=f"end it with `skerry dev stop --dir {directory}`"
+            f"a cluster is already running in {directory}", hint=f"stop it with `skerry dev stop --dir {directory}`"
         )
-    (directory / "dev.json").unlink(missing_ok=True)  # of a supervisor that was killed
+    (directory / "dev.json").unlink(missing_ok=True)  # left by a killed supervisor
     directory.parent.mkdir(parents=True, exist_ok=True)
-    log_file = directory.parent / f"{directory.name}.supervisor.log"  # `DIR.log` is where people send our output
+    log_file = directory.parent / f"{directory.name}.supervisor.log"  # users often redirect our output to DIR.log
     with log_file.open("wb") as log:
         child = subprocess.Popen(  # noqa: S603  # our own interpreter and arguments
             [sys.executable, "-m", "skerry", "dev", "--dir", str(directory), *arguments],
@@ -101,7 +99,7 @@ def start_detached(directory: Path, arguments: Sequence[str], say: Callable[[str
 
 
 def _reason(words: str) -> tuple[str, str]:
-    """Message and hint of the error with which the supervisor ended; all its `words` if it did not name one."""
+    """Extract the final error's message and hint from the supervisor's output, or else return the whole output."""
     found = re.search(r"^error: (.*) \[\S+\](?:\nhint: (.*))?\Z", words, re.DOTALL | re.MULTILINE)
     return (found[1], found[2] or "") if found else (words, "")
 
@@ -115,20 +113,18 @@ def _show_progress(log_file: Path, shown: int, say: Callable[[str], None]) -> in
 
 
 def stop_detached(directory: Path) -> list[str]:
-    """End the cluster of `directory`, wait until its supervisor is gone, and return who was started by hand.
+    """Stop the cluster in `directory` and wait for it. Return the manually started processes, which keep running.
 
-    Where all its processes were killed, its workloads run on; they are ended then.
+    If the cluster's processes were killed, this stops the workloads that they left behind.
 
     Raises:
-        DevError: none runs there, or it did not end in time.
+        DevError: No cluster is running, or it did not stop in time.
     """
     facts = facts_of(directory)
     if facts is None:
-        from skerry.dev.supervisor import end_orphans
-
-        if asyncio.run(end_orphans(sorted(directory.glob("*/")))):
+        if asyncio.run(_stop_orphans(sorted(directory.glob("*/")))):
             return []
-        raise DevError(f"no cluster runs in {directory}", hint="it has ended, or --dir names another directory")
+        raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")
     pid = facts["supervisor"]
     pidfd = os.pidfd_open(pid)
     try:
@@ -137,20 +133,39 @@ def stop_detached(directory: Path) -> list[str]:
     finally:
         os.close(pidfd)
     if not ended:
-        raise DevError(f"the supervisor (pid {pid}) did not end within {STOP_S:g} s", hint="see the logs")
+        raise DevError(f"the supervisor (pid {pid}) did not exit within {STOP_S:g} s", hint="see the logs")
     left = [path.name for path in sorted(directory.glob("*/")) if path.name not in others and _has_sandboxer(path)]
     if left:
         raise DevError(
-            f"all has ended but the workloads of {', '.join(left)}, whose sandboxer did not answer",
+            f"everything stopped except the workloads of {', '.join(left)}, whose sandboxer did not respond",
             hint="is it stopped (SIGSTOP), or its disk stuck? Then stop the cluster again",
         )
     return others
 
 
 def _has_sandboxer(directory: Path) -> bool:
-    """Whether the workloads of an agent's directory have a parent, though it may hang."""
+    """Return whether a sandboxer, possibly a hung one, is listening in an agent's directory."""
     try:
         dial(directory).close()
     except OSError:
         return False
+    return True
+
+
+async def _stop_orphans(directories: Sequence[Path]) -> bool:
+    """Stop the sandboxers and workloads that outlived their cluster, and return whether there were any."""
+    return any([await stop_sandboxer(directory) for directory in directories])
+
+
+async def stop_sandboxer(directory: Path) -> bool:
+    """Stop an agent's sandboxer and its workloads. Return False if there is none or it does not respond."""
+    from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerUnavailable
+
+    try:
+        client = await SandboxClient.connect(directory, start_if_absent=False)
+    except (SandboxerUnavailable, SandboxerGone):  # a hung sandboxer must not block the rest of the shutdown
+        return False
+    with contextlib.suppress(SandboxerGone):
+        await client.shutdown(stop_workloads=True)
+    await client.close()
     return True

@@ -1,16 +1,14 @@
-"""The plan of a development cluster: names, ports, links, configuration files.
-
-Owns: what is where in a `skerry dev` directory.  Must not know: processes.
+"""The layout of a development cluster: names, ports, proxied links and configuration files.
 
 ```
-DIR/plan.json              names, ports and the cluster's name; kept from run to run
-DIR/dev.json               how to reach the running cluster; gone when it is down
-DIR/token, DIR/link-token  credentials, readable by the owner alone
+DIR/plan.json              names and ports; kept between runs
+DIR/dev.json               how to reach the cluster; exists only while it runs
+DIR/token, DIR/link-token  credentials, readable only by the owner
 DIR/n1.toml … a1.toml, proxy.json
-DIR/n1/ … DIR/a1/          data of one process
-DIR/trace/*.jsonl          the run's trace
-DIR/logs/*.log             what each process said
-DIR/control.sock           kill, start, pause, resume, stop
+DIR/n1/ … DIR/a1/          data directory of each process
+DIR/trace/*.jsonl          the trace
+DIR/logs/*.log             output of each process
+DIR/control.sock           the supervisor's control socket
 ```
 """
 
@@ -36,7 +34,7 @@ PORT_LOW, PORT_HIGH = 20_000, 31_000
 PORT_TRIES = 200
 REPLICAS_DEFAULT, AGENTS_DEFAULT = 3, 4
 CPU_DEFAULT, MEMORY_DEFAULT = 1_000, 1 << 30
-"""Of a node: millicores and bytes."""
+"""The capacity of each node, in millicores and bytes."""
 REPLICAS_MAX = 9
 AGENTS_MAX = 64
 
@@ -50,7 +48,7 @@ class Replica(Struct, frozen=True):
 
 
 class Link(Struct, frozen=True):
-    """One directed link: `source` dials `port`, the proxy carries it to `target`'s links port."""
+    """A directed link: `source` dials `port`, and the chaos proxy forwards to `target`'s link port."""
 
     source: str
     target: str
@@ -58,12 +56,12 @@ class Link(Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The proxy's name."""
+        """The link's name in the chaos proxy."""
         return f"{self.source}~{self.target}"
 
 
 class Plan(Struct, frozen=True):
-    """A whole development cluster."""
+    """The names, ports and node sizes of a development cluster."""
 
     cluster: str
     replicas: tuple[Replica, ...]
@@ -74,28 +72,31 @@ class Plan(Struct, frozen=True):
     agent_memory_bytes: int
 
     def links_of(self, source: str) -> dict[str, str]:
-        """Target → address to dial, for one process."""
+        """Return the proxy addresses that `source` dials, by target replica."""
         return {link.target: f"{HOST}:{link.port}" for link in self.links if link.source == source}
 
     def routes_of(self, source: str) -> dict[str, str]:
-        """Links address → address to dial, for one process: a replica that joins anew is known by its own address."""
+        """Map each replica's real link address to the proxy address that `source` dials.
+
+        A replica that rejoins advertises its real address, and must still be reached through the proxy.
+        """
         own = {replica.id: f"{HOST}:{replica.links_port}" for replica in self.replicas}
         return {own[target]: address for target, address in self.links_of(source).items()}
 
     def apis(self) -> dict[str, str]:
-        """Replica → API base URL."""
+        """Return the API base URLs by replica ID."""
         return {r.id: f"http://{HOST}:{r.api_port}" for r in self.replicas}
 
     def process_names(self) -> list[str]:
-        """Every process below the supervisor, in start order."""
+        """Return the names of all supervised processes, in start order."""
         return ["proxy", *(r.id for r in self.replicas), *self.agents]
 
 
 def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> Plan:
-    """Names and free ports for a new cluster.
+    """Choose names and free ports for a new cluster.
 
     Raises:
-        DevError: no run of free ports was found.
+        DevError: There are not enough consecutive free ports.
     """
     links = replicas * (replicas - 1) + agents * replicas
     ports = iter(free_ports(2 * replicas + links + 1))
@@ -115,7 +116,7 @@ def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` consecutive ports on which nothing listens now."""
+    """Find `count` consecutive free ports."""
     for _ in range(PORT_TRIES):
         low = PORT_LOW + secrets.randbelow(PORT_HIGH - PORT_LOW - count)
         ports = list(range(low, low + count))
@@ -123,12 +124,12 @@ def free_ports(count: int) -> list[int]:
             return ports
     raise DevError(
         f"no {count} free ports in a row between {PORT_LOW} and {PORT_HIGH}",
-        hint="stop programs that listen there, or ask for fewer replicas and agents",
+        hint="stop programs that listen there, or use fewer replicas and agents",
     )
 
 
 def port_is_free(port: int) -> bool:
-    """Whether `port` can be bound on the loopback address."""
+    """Return whether `port` can be bound on the loopback address."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -143,12 +144,12 @@ def port_is_free(port: int) -> bool:
 def load_or_make_plan(
     directory: Path, replicas: int | None, agents: int | None, cpu_millicores: int | None, memory_bytes: int | None
 ) -> Plan:
-    """The plan kept in `directory`, or a new one; None = as it was made with, or the defaults.
+    """Load the layout saved in `directory`, or create one. None selects the saved or default value.
 
-    What nodes offer may be another amount each time; the counts, and with them the ports, stay.
+    Node capacity may change between runs. The numbers of replicas and agents may not.
 
     Raises:
-        DevError: the directory holds a cluster of another shape, something else, or its ports are taken.
+        DevError: The directory holds a cluster of another size, a corrupt layout, or unrelated files.
     """
     file = directory / "plan.json"
     if not file.exists():
@@ -166,7 +167,7 @@ def load_or_make_plan(
     try:
         plan = msgspec.json.decode(file.read_bytes(), type=Plan)
     except msgspec.MsgspecError as error:
-        raise DevError(f"{file} is damaged: {error}", hint="remove the directory to start anew") from None
+        raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
     if replicas not in (None, len(plan.replicas)) or agents not in (None, len(plan.agents)):
         raise DevError(
             f"{directory} holds a cluster of {len(plan.replicas)} replicas and {len(plan.agents)} agents",
@@ -180,24 +181,22 @@ def load_or_make_plan(
 
 
 def write_plan(directory: Path, plan: Plan) -> None:
-    """Keep the plan for the next start."""
+    """Save the layout for the next start."""
     write_private(directory / "plan.json", json.dumps(msgspec.to_builtins(plan), indent=1))
 
 
 def taken_ports(plan: Plan) -> list[int]:
-    """Ports of the plan on which something listens already."""
+    """Return the layout's ports that are already in use."""
     ports = [p for r in plan.replicas for p in (r.links_port, r.api_port)]
     ports += [link.port for link in plan.links] + [plan.chaos_port]
     return [port for port in ports if not port_is_free(port)]
 
 
 def write_files(directory: Path, plan: Plan, extra: dict[str, str]) -> None:
-    """Write the plan, credentials and every process's configuration file; existing credentials are kept.
+    """Write the layout, credentials and each process's configuration file. Existing credentials are kept.
 
     Args:
-        directory: the cluster's directory.
-        plan: what to write.
-        extra: configuration keys set besides, dotted key → value as text; ``a4:`` before a key: for that process alone.
+        extra: Additional settings by dotted key. A prefix such as ``a4:`` limits a key to one process.
     """
     write_plan(directory, plan)
     for name in ("token", "link-token"):
@@ -220,7 +219,7 @@ def write_files(directory: Path, plan: Plan, extra: dict[str, str]) -> None:
 
 
 def _own(extra: dict[str, str], process: str) -> dict[str, str]:
-    """What is set for this process: by its name before what is set for every one."""
+    """Select the extra settings for one process. Its own override those for all processes."""
     own = {key.partition(":")[2]: value for key, value in extra.items() if key.startswith(f"{process}:")}
     return {key: value for key, value in extra.items() if ":" not in key} | own
 
@@ -237,7 +236,7 @@ def _common_settings(directory: Path, plan: Plan) -> dict[str, Any]:
 def _replica_settings(directory: Path, plan: Plan, member: Replica) -> dict[str, Any]:
     return _common_settings(directory, plan) | {
         "replica.id": member.id,
-        "replica.dir": str(directory / member.id),
+        "replica.data_dir": str(directory / member.id),
         "replica.listen_links": f"{HOST}:{member.links_port}",
         "replica.listen_api": f"{HOST}:{member.api_port}",
         "replica.peers": plan.links_of(member.id) | {member.id: f"{HOST}:{member.links_port}"},
@@ -249,7 +248,7 @@ def _replica_settings(directory: Path, plan: Plan, member: Replica) -> dict[str,
 def _agent_settings(directory: Path, plan: Plan, agent: str) -> dict[str, Any]:
     return _common_settings(directory, plan) | {
         "agent.id": agent,
-        "agent.dir": str(directory / agent),
+        "agent.data_dir": str(directory / agent),
         "agent.replicas": list(plan.links_of(agent).values()),
         "links.routes": plan.routes_of(agent),
         "agent.cpu": f"{plan.agent_cpu_millicores}m",
@@ -259,7 +258,7 @@ def _agent_settings(directory: Path, plan: Plan, agent: str) -> dict[str, Any]:
 
 
 def write_config(file: Path, settings: dict[str, Any]) -> None:
-    """Write dotted settings as TOML, one table a section."""
+    """Write dotted settings as a TOML file."""
     sections: dict[str, list[str]] = {}
     for key, value in settings.items():
         section, _, name = key.partition(".")
@@ -270,11 +269,11 @@ def write_config(file: Path, settings: dict[str, Any]) -> None:
 def _toml(value: Any) -> str:
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{json.dumps(k)} = {_toml(v)}" for k, v in value.items()) + " }"
-    return json.dumps(value, ensure_ascii=False)  # strings, numbers, booleans and arrays are spelt alike
+    return json.dumps(value, ensure_ascii=False)  # JSON and TOML write strings, numbers, booleans and arrays alike
 
 
 def write_private(file: Path, text: str) -> None:
-    """Replace `file` by `text`, readable by the owner alone."""
+    """Atomically replace `file` with `text`, readable only by the owner."""
     temporary = file.with_name(file.name + ".new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "w", encoding="utf-8") as stream:

@@ -1,8 +1,3 @@
-"""Child processes of the supervisor, held by pidfd.
-
-Owns: starting, signalling and awaiting one child.  Must not know: the cluster.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -31,7 +26,7 @@ class Child:
 
     @property
     def pid(self) -> int | None:
-        """The pid while it runs, else None."""
+        """The PID while the process is running, otherwise None."""
         return self._process.pid if self.running and self._process else None
 
     @property
@@ -45,9 +40,9 @@ class Child:
         return self._process.returncode if self._process else None
 
     async def start(self) -> None:
-        """Start it, in a session of its own, so that the terminal's Ctrl-C reaches the supervisor alone."""
+        """Start the process in its own session, so that Ctrl-C reaches only the supervisor."""
         if self.running:
-            raise DevError(f"{self.name} is running already", hint="kill it first")
+            raise DevError(f"{self.name} is already running", hint="kill it first")
         with self._log.open("ab") as log:
             self._log_start = log.tell()
             self._process = await asyncio.create_subprocess_exec(
@@ -67,18 +62,18 @@ class Child:
         self.paused = False
 
     def send(self, number: signal.Signals) -> None:
-        """Signal it by pidfd; a process that has ended is left alone."""
+        """Send a signal through the pidfd, if the process is running."""
         if self.running and self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._pidfd, number)
 
     async def wait(self) -> int:
-        """Wait for its end; returns the exit code."""
+        """Wait for the process to exit, and return its exit code."""
         assert self._process is not None, "wait() follows start()"
         return await self._process.wait()
 
     async def end(self, grace_s: float) -> None:
-        """SIGTERM, and after `grace_s` SIGKILL."""
+        """Send SIGTERM, then SIGKILL after `grace_s`."""
         if not self.running:
             return
         self.send(signal.SIGCONT)
@@ -95,7 +90,7 @@ class Child:
         self._close_pidfd()
 
     def last_words(self, lines: int = 12) -> str:
-        """The end of what it logged since its last start."""
+        """Return the last lines logged since the most recent start."""
         try:
             text = self._log.read_bytes()[self._log_start :].decode(errors="replace")
         except OSError:

@@ -1,27 +1,21 @@
-"""The supervisor of a development cluster: starts it, serves its control socket, cleans up after it.
-
-Owns: the order of starting and stopping, and that nothing is left behind.
-Must not know: what the processes decide.
-"""
+"""The supervisor of a development cluster: starts its processes, serves the control socket and cleans up."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 import json
 import os
 import signal
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerUnavailable
 from raft.errors import Removed
 from scheduler.roster import UNREACHABLE
 from skerry.client import Client
 from skerry.dev.control import SOCKET, ControlServer
-from skerry.dev.detached import LOCK
+from skerry.dev.detached import LOCK, stop_sandboxer
 from skerry.dev.layout import HOST, Plan, taken_ports, write_files, write_private
 from skerry.dev.processes import Child
 from skerry.errors import ApiError, DevError, Unreachable
@@ -35,14 +29,14 @@ Say = Callable[[str], None]
 
 
 class Supervisor:
-    """One development cluster in `directory`.
+    """Runs one development cluster.
 
     Args:
-        directory: absolute path of the cluster's directory.
-        plan: names and ports.
-        settings: extra configuration, as `write_files` takes it.
-        say: prints one line of progress.
-        breaks: role → deliberate bugs that its processes are started with.
+        directory: The absolute path of the cluster's directory.
+        plan: Names and ports.
+        settings: Extra settings; see `write_files`.
+        on_progress: Prints a progress message.
+        breaks: Mutations to enable, by process role.
     """
 
     def __init__(
@@ -79,10 +73,10 @@ class Supervisor:
         return Child(name, arguments, self._directory / "logs" / f"{name}.log", environment)
 
     async def run(self, ready: Callable[[dict[str, Any]], None]) -> None:
-        """Start everything, call `ready`, and stay until asked to stop; always cleans up.
+        """Start the cluster, call `ready`, and run until told to stop. Always cleans up.
 
         Raises:
-            DevError: the cluster did not become ready; the message holds the culprit's last words.
+            DevError: The cluster did not become ready. The message includes the log of a process that exited.
         """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -93,7 +87,7 @@ class Supervisor:
             if taken := taken_ports(self._plan):
                 raise DevError(
                     f"port {taken[0]} of this cluster is in use by another program",
-                    hint=f"stop that program, or start anew in another --dir (ports are kept in {self._directory})",
+                    hint=f"stop that program, or use another --dir (ports are kept in {self._directory})",
                 )
             write_files(self._directory, self._plan, self._settings)
             await self._start_all()
@@ -114,8 +108,8 @@ class Supervisor:
         except BlockingIOError:
             os.close(lock)
             raise DevError(
-                f"a cluster runs in {self._directory} already",
-                hint=f"use it, or end it with `skerry dev stop --dir {self._directory}`",
+                f"a cluster is already running in {self._directory}",
+                hint=f"use it, or stop it with `skerry dev stop --dir {self._directory}`",
             ) from None
         return lock
 
@@ -133,7 +127,7 @@ class Supervisor:
         leader = await self._until(self._leader, "no leader was elected")
         if self._stopping.is_set():
             return
-        self._say(f"{leader} leads")
+        self._say(f"{leader} is the leader")
         for agent in self._plan.agents:
             await self._children[agent].start()
         if self._plan.agents:
@@ -153,7 +147,7 @@ class Supervisor:
         await self._until(listens, "the chaos proxy did not start")
 
     async def _until(self, ask: Callable[[], Any], failure: str) -> Any:
-        """Poll `ask` until it is truthy, a child dies, or the time is up."""
+        """Poll `probe` until it returns a true value. Raises DevError if a child exits or the timeout expires."""
         try:
             async with asyncio.timeout(READY_S):
                 while not self._stopping.is_set():
@@ -171,7 +165,7 @@ class Supervisor:
         for child in self._children.values():
             if child.returncode is not None and f"code={Removed.code}" not in child.last_words():
                 raise DevError(
-                    f"{failure}: {child.name} ended with code {child.returncode}:\n{child.last_words()}",
+                    f"{failure}: {child.name} exited with code {child.returncode}:\n{child.last_words()}",
                     hint=f"its log is {self._directory / 'logs' / (child.name + '.log')}",
                 )
 
@@ -181,14 +175,15 @@ class Supervisor:
 
     async def _nodes_ready(self) -> bool:
         nodes = (await self._status()).get("nodes", ())
-        there = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]  # drained ones too
+        # drained nodes count too
+        there = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
         return all(agent in there for agent in self._plan.agents)
 
     async def _status(self) -> dict[str, Any]:
         return await self._ask(Client.status)
 
     async def _ask(self, question: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
-        """A replica's answer, {} if there is none."""
+        """Call the API, returning {} on failure."""
         token = (self._directory / "token").read_text(encoding="utf-8").strip()
         try:
             async with Client(list(self._plan.apis().values()), token=token, timeout_s=2.0) as client:
@@ -197,14 +192,14 @@ class Supervisor:
             return {}
 
     async def _name_outsiders(self) -> None:
-        """Say which replicas take no part: they were removed, or the cluster was restored without them."""
+        """Report replicas that are not members, because they were removed or the cluster was restored without them."""
         members = (await self._ask(Client.members)).get("members", ())
         apis = {name: api.removeprefix("http://") for name, api in self._plan.apis().items()}
         inside = [member["id"] for member in members if member["id"] in apis]
         for name in [name for name in apis if inside and name not in inside]:
             self._say(
-                f"{name} is no member of the cluster; to let it join, remove {self._directory / name} and start with "
-                f"--set {name}:replica.join={apis[inside[0]]} (cuts do not reach its links then)"
+                f"{name} is not a member of the cluster; to rejoin, remove {self._directory / name} and start with "
+                f"--set {name}:replica.join={apis[inside[0]]} (its links then bypass the chaos proxy)"
             )
 
     def _facts(self) -> dict[str, Any]:
@@ -258,7 +253,7 @@ class Supervisor:
         return {"pid": child.pid, "was_paused": was_paused}
 
     async def _others(self) -> list[str]:
-        """Replicas and agents of the cluster that somebody started by hand."""
+        """Return the replicas and agents that were started manually."""
         return [name for name in at_work(await self._status()) if name not in self._pids()]
 
     def _note_pids(self) -> None:
@@ -268,12 +263,12 @@ class Supervisor:
     # --- stopping -----------------------------------------------------------------------------
 
     async def _stop_all(self) -> None:
-        """Agents first, so that they stop their workloads and still can report it; then the rest."""
+        """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
         self._say("stopping: workloads and agents, then replicas")
         children = self._children
         await asyncio.gather(*(children[name].end(AGENT_GRACE_S) for name in self._plan.agents))
         for name in self._plan.agents:
-            await _end_sandboxer(self._directory / name)
+            await stop_sandboxer(self._directory / name)
         await asyncio.gather(*(children[replica.id].end(GRACE_S) for replica in self._plan.replicas))
         await children["proxy"].end(GRACE_S)
         for child in children.values():
@@ -284,23 +279,6 @@ class Supervisor:
 
 
 def at_work(status: dict[str, Any]) -> list[str]:
-    """The replicas and agents that run, by a status of the cluster."""
+    """Return the IDs of the running replicas and agents in a status response."""
     replicas = [row["id"] for row in status.get("replicas", ()) if row["role"] != UNREACHABLE and row["state"] == "ok"]
     return replicas + [row["id"] for row in status.get("nodes", ()) if row.get("session")]
-
-
-async def end_orphans(directories: Sequence[Path]) -> bool:
-    """End the sandboxers, with their workloads, that outlived everything else of a cluster; False if none did."""
-    return any([await _end_sandboxer(directory) for directory in directories])
-
-
-async def _end_sandboxer(directory: Path) -> bool:
-    """End a sandboxer whose agent was killed and could not do it; False if there is none, or it does not answer."""
-    try:
-        client = await SandboxClient.connect(directory, start_if_absent=False)
-    except (SandboxerUnavailable, SandboxerGone):  # what hangs keeps nobody else from ending
-        return False
-    with contextlib.suppress(SandboxerGone):
-        await client.shutdown(stop_workloads=True)
-    await client.close()
-    return True

@@ -1,9 +1,3 @@
-"""The running cluster, as scenarios see it.
-
-Owns: `DevCluster` and `RemoteCluster`, which satisfy the scenario runner's protocol of a cluster.
-Must not know: scenarios.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -17,10 +11,10 @@ from skerry.errors import NoProcessControl, Unreachable, UsageError
 
 
 class DevCluster(DevControl):
-    """Addresses, credentials and process control of one `skerry dev` cluster.
+    """A `skerry dev` cluster as a scenario target: its addresses, credentials and process control.
 
     Args:
-        facts: the content of its ``dev.json``.
+        info: The content of its ``dev.json``.
     """
 
     def __init__(self, facts: dict[str, Any]) -> None:
@@ -32,20 +26,18 @@ class DevCluster(DevControl):
         self.chaos_token: str | None = self.token
 
     async def collect_trace(self) -> None:
-        """Nothing to do: every process writes into `trace` itself."""
+        """Do nothing: the processes write directly into `trace`."""
 
 
 class RemoteCluster:
-    """A cluster known by its addresses alone: containers, or other machines.
-
-    Its links can be broken through the chaos proxy; its processes are out of reach.
+    """A remote cluster as a scenario target. It supports network faults, but not process control.
 
     Args:
-        apis: replica id → base URL; see `find_apis`.
-        token: of the API.
-        chaos_api: base URL of the chaos proxy.
-        chaos_token: of the chaos proxy; None = it asks for none.
-        trace: local folder to bring the trace to.
+        apis: Base URLs by replica ID; see `find_apis`.
+        token: The API token.
+        chaos_api: The base URL of the chaos proxy.
+        chaos_token: The chaos proxy's token, or None.
+        trace: The local directory to download the trace into.
     """
 
     def __init__(
@@ -58,38 +50,38 @@ class RemoteCluster:
         self.trace = trace
 
     async def collect_trace(self) -> None:
-        """Fetch what the processes have written, through the API."""
+        """Download the trace through the API."""
         from skerry.trace_fetch import fetch_trace
 
         await fetch_trace(list(self.apis.values()), token=self.token, out=self.trace)
 
     async def kill(self, name: str) -> None:
-        """Refused."""
+        """Raise NoProcessControl."""
         raise _no_control(name, "kill")
 
     async def start(self, name: str) -> None:
-        """Refused."""
+        """Raise NoProcessControl."""
         raise _no_control(name, "start")
 
     async def pause(self, name: str) -> None:
-        """Refused."""
+        """Raise NoProcessControl."""
         raise _no_control(name, "pause")
 
     async def resume(self, name: str) -> bool:
-        """Refused."""
+        """Raise NoProcessControl."""
         raise _no_control(name, "resume")
 
     async def pids(self) -> dict[str, int]:
-        """Refused: processes elsewhere have no numbers here."""
+        """Raise NoProcessControl."""
         raise _no_control("the cluster", "list the processes of")
 
 
 async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
-    """Replica id → base URL, by asking each address who it is.
+    """Query each address for its replica ID, and return the base URLs by ID.
 
     Raises:
-        Unreachable: an address does not answer.
-        UsageError: a replica of the cluster has no address here, or one has two.
+        Unreachable: An address does not respond.
+        UsageError: A replica's address is missing from `addresses`.
     """
 
     async def ask(address: str) -> tuple[str, str, list[str]]:
@@ -104,7 +96,7 @@ async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
     for address, answer in zip(addresses, answers, strict=True):
         if isinstance(answer, BaseException):
             if isinstance(answer, Unreachable):
-                raise Unreachable(f"{address} does not answer", hint="heal the cluster first; every replica is needed")
+                raise Unreachable(f"{address} does not respond", hint="heal the cluster first; every replica is needed")
             raise answer
         id, url, rows = answer
         found[id] = url
@@ -119,6 +111,6 @@ async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
 
 def _no_control(name: str, verb: str) -> NoProcessControl:
     return NoProcessControl(
-        f"cannot {verb} {name}: only the addresses of this cluster are known, and no way to its processes",
+        f"cannot {verb} {name}: the processes of a remote cluster cannot be controlled",
         hint="run the scenario on a `skerry dev` cluster (--dir), or kill the process by hand",
     )

@@ -1,1 +1,1 @@
-"""Other systems that `skerry bench raft` measures in the same run, and what they are measured with."""
+"""Other consensus systems that the Raft benchmark measures for comparison."""

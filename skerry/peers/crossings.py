@@ -1,8 +1,6 @@
-"""Cutting a member off from the others without any right over the machine: relays between members.
+"""TCP relays between cluster members, so that one member can be partitioned without root.
 
-Owns: the relays, and what is held back.  Must not know: what passes, beyond who began the connection.
-
-A cut is what a partition is to TCP: connections stay open, bytes stay where they are, and pass when it heals.
+As in a real partition, connections stay open and buffered bytes are delivered after the heal.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ class Crossings:
     """All relays between the members of one cluster.
 
     Args:
-        caller: who began a connection, by its first bytes, where a relay does not know.
+        caller: Identifies the connecting member from its first bytes, for relays that have no fixed source.
     """
 
     def __init__(self, caller: Callable[[bytes], str] = lambda head: "") -> None:
@@ -28,7 +26,7 @@ class Crossings:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def open(self, to: str, address: str, source: str = "") -> str:
-        """A new address that leads to member `to` at `address`, for `source` alone or for whoever calls."""
+        """Open a relay to member `to` at `address`, and return the relay's address."""
 
         async def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = asyncio.current_task()
@@ -38,7 +36,7 @@ class Crossings:
             try:
                 await self._relay(reader, writer, to, address, source)
             except OSError:
-                pass  # either end has gone; so does the other
+                pass  # One side disconnected; close the other.
             finally:
                 writer.close()
 
@@ -47,17 +45,17 @@ class Crossings:
         return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
     def cut(self, *names: str) -> None:
-        """Nothing passes any more from or to the member that has these names."""
+        """Hold all traffic from and to the member with these names."""
         self._cut = frozenset(names)
         self._healed.clear()
 
     def heal(self) -> None:
-        """What waited passes."""
+        """Deliver held traffic and resume relaying."""
         self._cut = frozenset()
         self._healed.set()
 
     async def close(self) -> None:
-        """End all."""
+        """Close all relays."""
         for server in self._servers:
             server.close()
         for task in list(self._tasks):

@@ -1,8 +1,4 @@
-"""etcd from Debian: three members on this machine, and a load on them by its own Go client.
-
-Owns: what it needs installed, building `etcd_load.go`, starting members, finding and striking their leader.
-Must not know: what is compared.
-"""
+"""Run a three-member etcd cluster from Debian's packages, and load it through etcd's Go client."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ PACKAGES = {
     "golang-go": "/usr/bin/go",
     "golang-etcd-server-dev": "/usr/share/gocode/src/go.etcd.io/etcd/clientv3/client.go",
 }
-"""Debian's packages, and a file by which each is known."""
+"""Required Debian packages, each with a file that shows it is installed."""
 
 
 def missing() -> list[str]:
@@ -41,7 +37,7 @@ async def version() -> str:
 
 
 async def build_load(directory: Path) -> Path:
-    """Compile the client; raises RuntimeError with what the compiler said."""
+    """Compile the load generator. Raises RuntimeError with the compiler's output."""
     program = directory / "etcd_load"
     source = Path(__file__).with_name("etcd_load.go")
     process = await asyncio.create_subprocess_exec(
@@ -56,13 +52,13 @@ async def build_load(directory: Path) -> Path:
 
 
 class Etcd:
-    """Three members; use as an async context manager.
+    """Three etcd members. Use as an async context manager.
 
     Args:
-        directory: for their data.
-        program: what `build_load` built.
-        timing: heartbeat interval and election timeout in milliseconds; etcd's defaults unless given.
-        crossings: members reach each other through relays, so that one can be cut off.
+        directory: Parent of the data directories.
+        program: The load generator from `build_load`.
+        timing: Heartbeat interval and election timeout in milliseconds, or None for etcd's defaults.
+        relayed: Connect the members through relays, so that one can be partitioned.
     """
 
     def __init__(
@@ -97,7 +93,7 @@ class Etcd:
 
     @property
     def pids(self) -> list[int]:
-        """Of all members."""
+        """The process IDs of all members."""
         return [member.pid for member in self._members.values()]
 
     def address(self, name: str) -> str:
@@ -105,9 +101,9 @@ class Etcd:
         return self._clients[name]
 
     async def leader(self) -> str:
-        """Wait until all members answer and follow one leader; its name.
+        """Wait until all members follow one leader, and return its name.
 
-        A member that ended is started again: somebody's connection may have taken its port while it was away.
+        A member that has exited is restarted: another connection may have taken its port for a moment.
         """
         async with (
             patiently("one leader whom all members of etcd follow"),
@@ -141,7 +137,7 @@ class Etcd:
         return figures
 
     async def failover_ms(self, strike: Strike) -> float:
-        """Strike the leader; time to the next write that another member acknowledges.  All run again afterwards."""
+        """Take down the leader, return the time until another member acknowledges a write, and restore the cluster."""
         leader = await self.leader()
         survivors = ",".join(address for name, address in self._clients.items() if name != leader)
         probe = await asyncio.create_subprocess_exec(

@@ -1,4 +1,4 @@
-// Load on an etcd member over clientv3, for `skerry bench raft`.
+// Load on an etcd member over clientv3, for `python -m benchmarks raft`.
 //
 //	etcd_load put|get ENDPOINT OUTSTANDING SECONDS WARM_SECONDS
 //	    a closed loop of callers; prints one JSON object

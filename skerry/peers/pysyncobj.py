@@ -1,8 +1,4 @@
-"""PySyncObj from PyPI: three members on this machine, with a journal, and a load inside their leader.
-
-Owns: installing it aside from everything else, starting members, finding their leader.
-Must not know: what is compared.
-"""
+"""Run a three-member PySyncObj cluster with journals, and generate load inside its leader."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ RELEASE = "0.3.17"
 
 
 async def install(directory: Path) -> Path:
-    """Install it into a folder of its own; raises RuntimeError with what pip said."""
+    """Install PySyncObj into a separate directory. Raises RuntimeError with pip's output."""
     place = directory / "pysyncobj"
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps",
@@ -75,7 +71,7 @@ class PySyncObj:
 
     @property
     def pids(self) -> list[int]:
-        """Of all members."""
+        """The process IDs of all members."""
         return [member.pid for member in self._members.values()]
 
     async def load(self, outstanding: int, seconds: float, warm_s: float) -> dict[str, float]:

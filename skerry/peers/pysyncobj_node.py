@@ -19,7 +19,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated  # type: ignore[import-no
 KEYS = 10_000
 VALUE = "x" * 100
 PATIENCE_S = 5.0
-"""A write may stay without an answer for ever, as when the leader changes."""
+"""A write may never complete, for example when the leader changes."""
 
 
 class Values(SyncObj):  # type: ignore[misc]

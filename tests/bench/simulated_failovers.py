@@ -1,19 +1,16 @@
 """How fast leaders are replaced on networks of 1, 10 and 100 ms, in virtual time; run by hand.
 
 ``python -m tests.bench.simulated_failovers [SEEDS]`` prints the table of docs/benchmarks.md.  It measures the protocol
-and its time-outs, with disks of 0.1 to 2 ms a write and no processor time; `skerry bench raft` has those.
+and its time-outs, with disks of 0.1 to 2 ms a write and no processor time; `python -m benchmarks raft` has those.
 """
 
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 from statistics import median, quantiles
 
-sys.path.append(str(Path(__file__).parents[1] / "support"))
-
-from failovers import Failover, Trio, failovers
-from sim_cluster import quiet
+from tests.support.failovers import Failover, Trio, failovers
+from tests.support.sim_cluster import quiet
 
 ROUND_TRIPS_MS = (1, 10, 100)
 MINUTES = 10

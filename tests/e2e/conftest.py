@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from dev_cluster import Cluster
+
+from tests.support.dev_cluster import Cluster
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The cluster of containers: from the image to nothing left."""
+"""The Docker Compose cluster, from building the image to teardown."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from compose_cluster import (
+
+from tests.support.compose_cluster import (
     SERVICES,
     ComposeCluster,
     cgroups_of,
@@ -18,7 +19,7 @@ from compose_cluster import (
     membership,
     processes_in,
 )
-from dev_cluster import COMMAND_S
+from tests.support.dev_cluster import COMMAND_S
 
 pytestmark = [pytest.mark.docker, pytest.mark.root, pytest.mark.timeout(1800)]
 
@@ -47,7 +48,7 @@ def until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
         time.sleep(0.2)
 
 
-def test_when_up_returns_there_are_three_replicas_and_four_ready_nodes(cluster: ComposeCluster) -> None:
+def test_up_returns_with_three_replicas_and_four_ready_nodes(cluster: ComposeCluster) -> None:
     status = cluster.json("status")
     assert (status["healthy"], status["survives"]) == (True, 1)
     assert [(row["id"], row["role"] in ("leader", "follower")) for row in status["replicas"]] == [
@@ -70,7 +71,7 @@ def test_an_init_is_process_1_and_reaps(cluster: ComposeCluster) -> None:
     assert first in ("docker-init", "tini", "dumb-init")
 
 
-def test_a_workload_is_in_a_cgroup_of_its_own_with_the_limits_of_its_spec(cluster: ComposeCluster) -> None:
+def test_workload_runs_in_its_own_cgroup_with_its_limits(cluster: ComposeCluster) -> None:
     cluster.json("run", "/examples/service.toml", "--wait")
     placed = cluster.json("job", "show", "ticker")["allocations"]
     assert len(placed) == 3
@@ -88,16 +89,14 @@ def test_a_workload_is_in_a_cgroup_of_its_own_with_the_limits_of_its_spec(cluste
     assert min(users) >= 0x7000_0000, users
 
 
-def test_a_workload_that_outgrows_its_memory_is_killed_alone_and_reported(cluster: ComposeCluster) -> None:
+def test_workload_over_its_memory_limit_is_killed_and_reported(cluster: ComposeCluster) -> None:
     cluster.cli("run", "/examples/memory-hog.toml", "--wait", code=1)
     [hog] = cluster.json("job", "show", "memory-hog")["allocations"]
     assert (hog["exit"]["signal"], hog["exit"]["reason"]) == (9, "oom")
     assert {node["state"] for node in cluster.json("status")["nodes"]} == {"ready"}
 
 
-def test_chaos_through_the_cli_service_passes_and_its_trace_leaves_through_the_api(
-    cluster: ComposeCluster, tmp_path: Path
-) -> None:
+def test_chaos_scenario_passes_and_its_trace_is_downloaded(cluster: ComposeCluster, tmp_path: Path) -> None:
     result = cluster.json("chaos", "run", "minority-leader", "--backend", "proxy", "--out", "/runs/first")
     assert (result["verdict"], result["trace"]) == ("pass", "/runs/first"), result
     assert result["metrics"]["acked"] > 50
@@ -115,7 +114,7 @@ def test_chaos_through_the_cli_service_passes_and_its_trace_leaves_through_the_a
     assert json.loads(fetched.stdout)["unreachable"] == []
 
 
-def test_a_replica_that_lost_its_volume_comes_back_empty_and_catches_up(cluster: ComposeCluster) -> None:
+def test_replica_that_lost_its_volume_restarts_empty_and_catches_up(cluster: ComposeCluster) -> None:
     cluster.command("docker", "rm", "--force", cluster.container("n3"))
     cluster.command("docker", "volume", "rm", f"{cluster.project}_n3")
     until(lambda: cluster.json("status")["survives"] == 0)

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 from skerry.dev.layout import Plan, make_plan
+from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 pytestmark = pytest.mark.root
 
@@ -87,7 +87,7 @@ def test_ctrl_c_stops_all_workloads_and_removes_every_cgroup(tmp_path):
     assert not (cluster.directory / "dev.json").exists()
 
 
-def test_sigkill_of_everything_then_a_restart_finds_what_was_acknowledged(tmp_path):
+def test_acknowledged_writes_survive_sigkill_of_all_processes(tmp_path):
     cluster = Cluster(tmp_path / "c")
     facts = cluster.start("--replicas", "3", "--agents", "1")
     acknowledged = [
@@ -106,7 +106,7 @@ def test_sigkill_of_everything_then_a_restart_finds_what_was_acknowledged(tmp_pa
     assert cluster.cgroups() == []
 
 
-def test_stopping_ends_the_workloads_that_outlived_the_whole_cluster(tmp_path):
+def test_stop_terminates_orphaned_workloads(tmp_path):
     cluster = Cluster(tmp_path / "c")
     facts = cluster.start("--replicas", "1", "--agents", "1")
     cluster.json("run", str(EXAMPLES / "service.toml"), "--wait")
@@ -117,7 +117,7 @@ def test_stopping_ends_the_workloads_that_outlived_the_whole_cluster(tmp_path):
     assert "no cluster runs" in cluster.json("dev", "stop", code=1)["error"]["message"]
 
 
-def test_stopping_names_the_node_whose_sandboxer_hangs_and_ends_it_later(tmp_path):
+def test_stop_reports_a_hung_sandboxer_and_succeeds_on_retry(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "2")
     hung = [pid for pid in sandboxers(cluster) if f"{cluster.directory}/a1".encode() in command(pid)]
@@ -137,7 +137,7 @@ def test_stopping_names_the_node_whose_sandboxer_hangs_and_ends_it_later(tmp_pat
     assert cluster.cgroups() == []
 
 
-def test_a_cluster_goes_on_without_the_replica_that_was_removed_from_it(tmp_path):
+def test_cluster_starts_without_a_removed_replica(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--agents", "1")
     try:
@@ -145,7 +145,7 @@ def test_a_cluster_goes_on_without_the_replica_that_was_removed_from_it(tmp_path
         cluster.json("dev", "stop")
         started = cluster.run("dev", "--detach")
         assert started.returncode == 0, started.stderr
-        assert "n1 is no member of the cluster" in started.stderr
+        assert "n1 is not a member of the cluster" in started.stderr
         assert "SKERRY_DIR" in started.stdout
         assert "SKERRY_DIR" not in started.stderr, "it is said once"
         assert {row["id"] for row in cluster.json("member", "ls")["members"]} == {"n2", "n3"}
@@ -198,7 +198,7 @@ def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
         cluster.run("dev", "stop")
 
 
-def test_stopping_names_the_agent_that_somebody_started_by_hand(tmp_path):
+def test_stop_reports_a_manually_started_agent(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "0")
     plan = msgspec.json.decode((cluster.directory / "plan.json").read_bytes(), type=Plan)
@@ -224,7 +224,7 @@ def test_stopping_names_the_agent_that_somebody_started_by_hand(tmp_path):
         agent.wait(COMMAND_S)
 
 
-def test_why_a_cluster_did_not_start_is_said_once(tmp_path):
+def test_startup_failure_is_reported_once(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.directory.mkdir()
     plan = make_plan(1, 0, 1000, 1 << 30)
@@ -237,7 +237,7 @@ def test_why_a_cluster_did_not_start_is_said_once(tmp_path):
     assert error["hint"].startswith("stop that program")
 
 
-def test_a_second_cluster_in_the_same_directory_and_another_shape_are_refused(cluster):
+def test_second_cluster_or_different_size_in_one_directory_is_rejected(cluster):
     again = cluster.json("dev", code=1)
     assert again["error"]["code"] == "dev"
     assert "already" in again["error"]["message"]
@@ -252,6 +252,6 @@ def test_a_missing_or_wrong_token_is_not_allowed(cluster):
     assert wrong["error"]["hint"]
 
 
-def test_stopping_what_does_not_run_says_so(tmp_path):
+def test_stop_without_a_running_cluster_reports_an_error(tmp_path):
     answer = Cluster(tmp_path / "nothing").json("dev", "stop", code=1)
     assert "no cluster runs" in answer["error"]["message"]

@@ -1,12 +1,13 @@
 from __future__ import annotations
 
 import pytest
-from dev_cluster import EXAMPLES
+
+from tests.support.dev_cluster import EXAMPLES
 
 pytestmark = pytest.mark.root
 
 
-def test_the_service_runs_in_cgroups_whose_limits_equal_its_file(cluster):
+def test_service_cgroup_limits_match_its_job_file(cluster):
     cluster.json("run", str(EXAMPLES / "service.toml"), "--wait")
     shown = cluster.json("job", "show", "ticker", "--limits")
     running = [a for a in shown["allocations"] if a["state"] == "running"]
@@ -28,7 +29,7 @@ def test_the_batch_of_fifty_completes(cluster):
     assert cluster.json("logs", "default/squares.7")["lines"][0]["text"] == "42"
 
 
-def test_the_memory_hog_is_killed_alone_reported_oom_and_restarted_by_its_policy(cluster):
+def test_memory_hog_is_oom_killed_and_restarted(cluster):
     cluster.json("run", str(EXAMPLES / "service.toml"), "--wait")
     before = {
         a["id"]: a["pid"] for a in cluster.json("job", "show", "ticker")["allocations"] if a["state"] == "running"
@@ -42,7 +43,7 @@ def test_the_memory_hog_is_killed_alone_reported_oom_and_restarted_by_its_policy
     assert after == before
 
 
-def test_the_impossible_job_is_refused_at_submit_with_the_nearest_miss(cluster):
+def test_impossible_job_is_rejected_with_the_nearest_miss(cluster):
     answer = cluster.json("run", str(EXAMPLES / "impossible.toml"), code=1)
     assert answer["error"]["code"] == "never-fits"
     assert answer["error"]["nearest"]["node"].startswith("a")
@@ -50,7 +51,7 @@ def test_the_impossible_job_is_refused_at_submit_with_the_nearest_miss(cluster):
     assert "default/impossible" not in [row["job"] for row in cluster.json("job", "ls")["jobs"]]
 
 
-def test_the_waiting_job_is_accepted_not_placed_in_time_and_explained(cluster):
+def test_pending_job_is_accepted_times_out_and_is_explained(cluster):
     answer = cluster.json("run", str(EXAMPLES / "waiting.toml"), "--wait", "--wait-timeout", "2", code=3)
     assert answer["error"]["code"] == "not-placed"
     explained = cluster.json("explain", "crowd")

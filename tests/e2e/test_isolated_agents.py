@@ -1,4 +1,4 @@
-"""Strict singletons on nodes that are cut off: fenced there before they begin elsewhere, or found out."""
+"""Isolated nodes must fence their workloads before replacements start, and the checkers must notice if they do not."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from dev_cluster import Cluster
 
 from chaos.scenario.live import run_scenario
 from chaos.scenario.model import parse_scenario
 from chaos.scenario.runner import RunResult
 from skerry.dev.target import DevCluster
+from tests.support.dev_cluster import Cluster
 
 pytestmark = pytest.mark.root
 
@@ -35,7 +35,7 @@ command = ["/bin/sleep", "3600"]
 on_disconnect = "stop"
 grace = {GRACE_S}
 [expect]
-always = ["at-most-one-process", "absence-never-stops", "fencing", "election-safety", "no-acknowledged-placement-lost"]
+always = ["at-most-one-process", "no-unrequested-stop", "fencing", "election-safety", "no-acknowledged-placement-lost"]
 eventually = {{ leader = "5s" }}
 sometimes = ["replaced", "link-cut"]
 budget = {{ acked_lost = 0, overlap_ms = 0, double_run_ms = 0, replaced_ms = {SOON_MS} }}
@@ -79,7 +79,7 @@ async def _run(dev: Cluster, scenario: str, *more: str) -> RunResult:
     return await run_scenario(parse_scenario(scenario, "isolated-agents.toml"), DevCluster(facts), seed=3)
 
 
-async def test_cut_off_nodes_fence_their_workloads_with_the_agent_alive_stopped_or_killed(home):
+async def test_isolated_nodes_fence_workloads_with_agent_running_paused_or_killed(home):
     result = await _run(home, ALIVE_STOPPED_AND_KILLED)
     assert result.reasons == ()
     assert result.verdict == "pass"

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from dev_cluster import COMMAND_S, EXAMPLES, Cluster
+
+from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 pytestmark = pytest.mark.root
 

@@ -1,4 +1,4 @@
-"""The page in a real browser: it opens alone, draws, answers pointer, keys and address, and stays quick."""
+"""The trace page in a real browser: rendering, input, URL state and performance."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
-from browser import Page, chromium, tab
-from trace_maker import good_run
-from view_runs import long_run
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.reader import read_trace
 from chaos.view.page import render
+from tests.support.browser import Page, chromium, tab
+from tests.support.trace_maker import good_run
+from tests.support.view_runs import long_run
 
 pytestmark = pytest.mark.browser
 
@@ -122,7 +122,7 @@ async def test_the_past_and_future_of_an_event_follow_messages_and_nothing_else(
     assert await cone("future") == ["n2/1/2", "n2/1/3", "n3/1/2"]
 
 
-async def test_the_address_names_the_view_and_keys_move_it(page, written, good):
+async def test_url_records_the_view_and_keys_move_it(page, written, good):
     leader = next(event for event in good.events if event.f.get("role") == "leader")
     await page.open(written(good) + f"#t=0.5&w=0.25&ev={leader.ref}")
     first, width = await page.run("[skerry.view.first / 1e6, skerry.view.span * skerry.view.scale / 1e6]")
@@ -171,7 +171,7 @@ async def test_search_finds_text_and_refs(page, written, good):
     await page.until("skerry.state.picked === 5")
 
 
-async def test_a_hostile_trace_stays_text(page, written):
+async def test_hostile_trace_is_rendered_as_text(page, written):
     kinds = (
         *("note", "send", "drop", "role", "vote", "commit", "op", "place"),
         *("run", "fault", "heal", "lease", "conn", EVIL),
@@ -194,7 +194,7 @@ async def test_a_hostile_trace_stays_text(page, written):
     assert await page.run("window.hacked === undefined && document.querySelectorAll('img').length === 0")
 
 
-async def test_every_fault_at_a_time_can_be_pointed_at_and_cut_links_leave_other_lines_whole(page, written):
+async def test_concurrent_faults_are_selectable_and_cut_links_do_not_affect_other_lines(page, written):
     cut = {"kind": "cut", "target": "n1", "args": {"links": ["n1~n2"]}}
     told = [
         (0, "n1", "role", {"term": 1}),
@@ -221,7 +221,7 @@ async def test_every_fault_at_a_time_can_be_pointed_at_and_cut_links_leave_other
     assert left == []
 
 
-async def test_nodes_with_long_names_can_be_told_apart_and_events_have_the_time_of_other_logs(page, written):
+async def test_long_node_names_are_distinguishable_and_events_show_utc_time(page, written):
     names = [f"replica-in-the-north-{number}" for number in (1, 2)]
     names.append(f"{'x' * 300}.example.org")
     events = [Event(1_800_000_000_250 << 16, name, "1", 1, 1_800_000_000.25, "role", {"term": 1}) for name in names]
@@ -234,7 +234,7 @@ async def test_nodes_with_long_names_can_be_told_apart_and_events_have_the_time_
     assert "2027-01-15 08:00:00.250" in await page.run("document.getElementById('pane-event').textContent")
 
 
-async def test_few_messages_are_named_lost_ones_too(page, written):
+async def test_messages_are_labelled_when_few_are_in_view(page, written):
     told = [
         (0, "n1", "send", {"m": "1", "to": "n2", "type": "vote-request"}),
         (1, "n1", "send", {"m": "2", "to": "n2", "type": "append"}),
@@ -249,7 +249,7 @@ async def test_few_messages_are_named_lost_ones_too(page, written):
     assert {"vote-request", "append"} <= set(await page.run(PAINTED))
 
 
-async def test_what_is_violated_stands_first_and_leads_to_its_events(page, written, tmp_path):
+async def test_violations_are_listed_first_and_link_to_their_events(page, written, tmp_path):
     made = good_run()
     made.ms += 60_000
     made.emit("client", "note", text="long after")

@@ -34,7 +34,7 @@ def assignment(
     env: dict[str, str] | None = None,
     network: str = "",
     ports: dict[int, int] | None = None,
-    run_s_max: int = 0,
+    active_deadline_s: int = 0,
     booked: Capacity = NOTHING,
 ) -> Assignment:
     namespace, _, name = allocation.partition("/")
@@ -53,7 +53,7 @@ def assignment(
         on_disconnect,
         network,
         inner,
-        run_s_max=run_s_max,
+        active_deadline_s=active_deadline_s,
     )
     return Assignment(allocation, epoch, attempt, workload, booked=booked)
 

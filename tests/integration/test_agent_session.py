@@ -1,4 +1,4 @@
-"""The agent against replicas over real sockets; the sandboxer is one in memory."""
+"""Agent sessions with fake replicas over real sockets, using an in-memory sandboxer."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from agent_replica import TOKEN, ReplicaHalf
-from memory_sandbox import MemoryClient, MemorySandboxer
 from structlog.testing import capture_logs
 
 from agents import inventory, runner
@@ -28,6 +26,8 @@ from cluster.clock import SystemClock
 from cluster.trace_writer import file_tracer
 from scheduler.model import Exit, Limits, Taint, TaintEffect, Workload
 from scheduler.session import AgentHello, Assignment, Desired, SessionRefused, StopOrder
+from tests.support.agent_replica import TOKEN, ReplicaHalf
+from tests.support.memory_sandbox import MemoryClient, MemorySandboxer
 
 # aiohttp warns of a connection that a refused dial leaves to the garbage collector.
 pytestmark = [
@@ -117,7 +117,7 @@ def assignment(allocation: str = ALLOCATION, epoch: int = 50, grace_s: int = 7) 
     return Assignment(allocation, epoch, 1, work)
 
 
-async def test_an_agent_says_who_it_is_starts_what_is_assigned_and_reports_it(tmp_path, replica):
+async def test_agent_registers_starts_assignments_and_reports_them(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica, pool="batch"), box):
@@ -131,7 +131,7 @@ async def test_an_agent_says_who_it_is_starts_what_is_assigned_and_reports_it(tm
     assert json.loads((tmp_path / "agent.json").read_text())["cluster_id"] == "cluster-1"
 
 
-async def test_an_exit_is_repeated_over_sessions_until_it_is_committed(tmp_path, replica):
+async def test_exit_is_resent_across_sessions_until_committed(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -167,7 +167,7 @@ async def test_a_stop_order_stops_with_the_workloads_own_grace_and_absence_does_
     assert box.stops == [(ALLOCATION, 50, None)], "the sandboxer remembers its grace, an agent may never have heard it"
 
 
-async def test_a_stop_order_for_what_never_started_is_answered_with_an_exit(tmp_path, replica):
+async def test_stop_order_for_unstarted_attempt_is_answered_with_an_exit(tmp_path, replica):
     replica.stops = [StopOrder(ALLOCATION, 50, 99)]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -177,7 +177,7 @@ async def test_a_stop_order_for_what_never_started_is_answered_with_an_exit(tmp_
     assert box.fenced == {ALLOCATION: 50}
 
 
-async def test_a_start_that_the_sandboxer_refuses_for_good_is_reported_as_failed(tmp_path, replica):
+async def test_permanently_rejected_start_is_reported_as_failed(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     box.refuse = SandboxerRefused("bad-request", "no such field")
@@ -187,7 +187,7 @@ async def test_a_start_that_the_sandboxer_refuses_for_good_is_reported_as_failed
     assert (report.exit.reason, report.exit.detail) == ("start-failed", "bad-request: no such field")
 
 
-async def test_a_start_refused_for_now_is_tried_again(tmp_path, replica):
+async def test_temporarily_rejected_start_is_retried(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     box.refuse = SandboxerRefused("journal-failed", "no space", retryable=True)
@@ -198,8 +198,8 @@ async def test_a_start_refused_for_now_is_tried_again(tmp_path, replica):
     assert box.starts == [(ALLOCATION, 50)]
 
 
-async def test_what_a_broken_journal_keeps_from_starting_is_given_back_and_fenced(tmp_path, replica, monkeypatch):
-    monkeypatch.setattr(runner, "JOURNAL_PATIENCE_S", 0.2)
+async def test_start_blocked_by_broken_journal_is_failed_and_fenced(tmp_path, replica, monkeypatch):
+    monkeypatch.setattr(runner, "JOURNAL_RETRY_TIMEOUT_S", 0.2)
     monkeypatch.setattr(runner, "RETRY_S", 0.02)
     replica.assignments = [assignment()]
     box = MemorySandboxer()
@@ -211,7 +211,7 @@ async def test_what_a_broken_journal_keeps_from_starting_is_given_back_and_fence
     assert box.fenced == {ALLOCATION: 50}
 
 
-async def test_an_agent_that_cannot_write_down_its_cluster_ends_with_the_reason(tmp_path, replica, monkeypatch):
+async def test_agent_exits_if_it_cannot_persist_its_cluster_id(tmp_path, replica, monkeypatch):
     def replace(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -221,7 +221,7 @@ async def test_an_agent_that_cannot_write_down_its_cluster_ends_with_the_reason(
             await asyncio.wait_for(asyncio.shield(running.task), 10)
 
 
-async def test_a_node_whose_disk_fills_up_says_so_and_goes_on_with_the_same_replica(tmp_path, replica, other, in_order):
+async def test_full_disk_taints_the_node_and_reconnects_to_the_same_replica(tmp_path, replica, other, in_order):
     full, box = False, MemorySandboxer()
     replica.assignments = [assignment()]
     settings = settings_for(tmp_path, replica, other, taints=(Taint("own", "", TaintEffect.NO_SCHEDULE),))
@@ -237,7 +237,7 @@ async def test_a_node_whose_disk_fills_up_says_so_and_goes_on_with_the_same_repl
     assert box.stops == []
 
 
-async def test_a_replica_that_confirms_nothing_is_left_for_the_next(tmp_path, replica, other, in_order):
+async def test_agent_switches_replica_when_heartbeats_are_not_confirmed(tmp_path, replica, other, in_order):
     replica.confirms = other.confirms = False
     async with agent(settings_for(tmp_path, replica, other), MemorySandboxer()):
         await replica.until(lambda: len(replica.hellos) >= 1)
@@ -286,7 +286,7 @@ async def test_a_frame_that_only_agents_send_closes_the_link(tmp_path, replica):
         assert isinstance(replica.hellos[1], AgentHello)
 
 
-async def test_what_has_changed_of_a_set_that_never_came_closes_the_link(tmp_path, replica):
+async def test_delta_against_unknown_set_closes_the_connection(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -304,7 +304,7 @@ async def test_a_frame_above_the_limit_closes_the_link(tmp_path, replica):
         await replica.until(lambda: len(replica.hellos) >= 2)
 
 
-async def test_a_wrong_token_everywhere_ends_the_agent_with_the_reason(tmp_path, replica, monkeypatch):
+async def test_agent_exits_when_every_replica_rejects_its_token(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.dialer.PAUSE_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica, token="wrong-token"), MemorySandboxer()) as running:
         with pytest.raises(NotAdmitted, match="bad-token"):
@@ -312,17 +312,17 @@ async def test_a_wrong_token_everywhere_ends_the_agent_with_the_reason(tmp_path,
     assert replica.hellos == []
 
 
-async def test_a_refusal_that_time_cures_is_waited_for(tmp_path, replica):
+async def test_transient_rejection_is_retried(tmp_path, replica):
     replica.refusal = SessionRefused("no-quorum", "no leader yet", "wait")
     with capture_logs() as logs:
         async with agent(settings_for(tmp_path, replica), MemorySandboxer()):
             await replica.until(lambda: len(replica.hellos) >= 4)
             replica.refusal = None
             await replica.until(lambda: replica.beats)
-    assert {line["log_level"] for line in logs if "refuses" in line["event"]} == {"warning"}, "nothing has to be done"
+    assert {line["log_level"] for line in logs if "rejected" in line["event"]} == {"warning"}, "nothing has to be done"
 
 
-async def test_a_node_that_was_accepted_once_is_not_ended_by_a_later_refusal(tmp_path, replica, monkeypatch):
+async def test_previously_accepted_agent_survives_later_rejections(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.dialer.PAUSE_MAX_S", 0.05)
     async with agent(settings_for(tmp_path, replica), MemorySandboxer()) as running:
         await replica.until(lambda: replica.beats)
@@ -333,7 +333,7 @@ async def test_a_node_that_was_accepted_once_is_not_ended_by_a_later_refusal(tmp
         assert not running.task.done()
 
 
-async def test_a_node_of_one_cluster_does_not_work_for_another(tmp_path, replica, monkeypatch):
+async def test_agent_does_not_join_a_different_cluster(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.dialer.PAUSE_MAX_S", 0.05)
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box) as running:
@@ -348,7 +348,7 @@ async def test_a_node_of_one_cluster_does_not_work_for_another(tmp_path, replica
     assert box.starts == []
 
 
-async def test_the_next_agent_adopts_and_reports_an_exit_that_nobody_saw(tmp_path, replica):
+async def test_restarted_agent_adopts_workloads_and_reports_missed_exits(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -360,7 +360,7 @@ async def test_the_next_agent_adopts_and_reports_an_exit_that_nobody_saw(tmp_pat
     assert box.starts == [(ALLOCATION, 50)]
 
 
-async def test_a_new_sandboxer_means_a_new_hello_and_what_it_cannot_find_is_lost(tmp_path, replica):
+async def test_new_sandboxer_triggers_new_hello_and_missing_workloads_are_lost(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -373,7 +373,7 @@ async def test_a_new_sandboxer_means_a_new_hello_and_what_it_cannot_find_is_lost
     assert replica.reports(ALLOCATION)[-1].exit.reason == "lost"
 
 
-async def test_what_one_sandboxer_told_is_never_reported_under_the_next(tmp_path, replica):
+async def test_reports_from_old_sandboxer_are_not_sent_under_the_new_one(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -393,7 +393,7 @@ async def test_what_one_sandboxer_told_is_never_reported_under_the_next(tmp_path
     assert {(each.sequence, each.state) for each in said} == {(1, "exited")}
 
 
-async def test_an_ordered_end_leaves_workloads_running_and_says_goodbye(tmp_path, replica):
+async def test_graceful_shutdown_leaves_workloads_running_and_sends_goodbye(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box) as running:
@@ -414,9 +414,7 @@ async def test_with_stop_workloads_on_exit_all_exits_are_committed_before_the_ag
     assert [replica.state(ALLOCATION, 50), replica.state("default/web.1", 51)] == ["exited", "exited"]
 
 
-async def test_with_stop_workloads_on_exit_the_cluster_hears_first_that_nothing_new_belongs_there(
-    tmp_path, replica, monkeypatch
-):
+async def test_stop_workloads_on_exit_taints_the_node_first(tmp_path, replica, monkeypatch):
     """Else what ends is placed there again, and waits for a node that is gone."""
     told = []
     shutdown = MemoryClient.shutdown
@@ -434,7 +432,7 @@ async def test_with_stop_workloads_on_exit_the_cluster_hears_first_that_nothing_
     assert told == [("skerry/leaving", "NoSchedule")]
 
 
-async def test_with_stop_workloads_on_exit_an_absent_cluster_delays_the_end_by_seconds_only(tmp_path, replica):
+async def test_stop_workloads_on_exit_waits_only_briefly_for_an_unreachable_cluster(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica, stop_workloads_on_exit=True), box) as running:
@@ -457,11 +455,11 @@ async def test_a_directory_in_use_or_of_another_node_or_cluster_is_refused(tmp_p
     with pytest.raises(ForeignDirectory, match="newer version"):
         Home.open(tmp_path, node="a1", cluster_name="test")
     (tmp_path / "agent.json").write_text("{")
-    with pytest.raises(ForeignDirectory, match="damaged"):
+    with pytest.raises(ForeignDirectory, match="corrupt"):
         Home.open(tmp_path, node="a1", cluster_name="test")
 
 
-async def test_the_trace_pairs_sends_with_receives_and_tells_of_adoption(tmp_path, replica):
+async def test_trace_pairs_sends_with_receives_and_records_adoption(tmp_path, replica):
     replica.assignments = [assignment()]
     box = MemorySandboxer()
     box.change("default/old.0", 3, "running", "started")
@@ -474,9 +472,7 @@ async def test_the_trace_pairs_sends_with_receives_and_tells_of_adoption(tmp_pat
     assert any(e["k"] == "conn" and e["what"] == "opened" for e in events)
 
 
-async def test_a_port_that_takes_connections_and_never_answers_is_left_for_the_next(
-    tmp_path, replica, monkeypatch, in_order
-):
+async def test_agent_skips_a_port_that_accepts_but_never_responds(tmp_path, replica, monkeypatch, in_order):
     monkeypatch.setattr("agents.session.DIAL_TIMEOUT_S", 0.2)
 
     async def hold(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -491,9 +487,7 @@ async def test_a_port_that_takes_connections_and_never_answers_is_left_for_the_n
     hole.close()
 
 
-async def test_a_replica_that_never_answers_the_hello_is_left_for_the_next(
-    tmp_path, replica, other, monkeypatch, in_order
-):
+async def test_agent_skips_a_replica_that_never_answers_the_hello(tmp_path, replica, other, monkeypatch, in_order):
     monkeypatch.setattr("agents.session.HELLO_TIMEOUT_S", 0.2)
     replica.mute = True
     async with agent(settings_for(tmp_path, replica, other), MemorySandboxer()):
@@ -504,7 +498,7 @@ async def test_a_replica_that_never_answers_the_hello_is_left_for_the_next(
 @pytest.mark.parametrize(
     "answer", [b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi", b"\x00" * 4096, b"SSH-2.0-x\r\n"]
 )
-async def test_a_port_that_speaks_something_else_does_no_harm(tmp_path, replica, answer, in_order):
+async def test_agent_survives_a_port_that_speaks_another_protocol(tmp_path, replica, answer, in_order):
     async def other_protocol(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
         with contextlib.suppress(ConnectionError):
@@ -519,7 +513,7 @@ async def test_a_port_that_speaks_something_else_does_no_harm(tmp_path, replica,
     server.close()
 
 
-async def test_a_sandboxer_that_cannot_be_started_ends_the_agent_with_its_reason(tmp_path, replica, monkeypatch):
+async def test_agent_exits_if_the_sandboxer_cannot_start(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.agent.SANDBOXER_PAUSE_S", 0.01)
 
     async def connect():
@@ -534,7 +528,7 @@ async def test_a_sandboxer_that_cannot_be_started_ends_the_agent_with_its_reason
     assert replica.hellos == []
 
 
-async def test_a_sandboxer_that_does_not_answer_at_first_is_asked_again(tmp_path, replica, monkeypatch):
+async def test_unresponsive_sandboxer_is_retried(tmp_path, replica, monkeypatch):
     monkeypatch.setattr("agents.agent.SANDBOXER_PAUSE_S", 0.01)
 
     class Hung(MemorySandboxer):
@@ -566,7 +560,7 @@ async def test_a_thousand_exits_are_all_committed_in_their_order(tmp_path, repli
     assert len(heard) == 2000
 
 
-async def test_a_lease_lasts_from_the_send_of_its_renewal_and_goes_to_the_sandboxer(tmp_path, replica):
+async def test_lease_counts_from_heartbeat_send_and_is_passed_to_the_sandboxer(tmp_path, replica):
     replica.lease_ms, replica.registration = 60_000, 31
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -579,7 +573,7 @@ async def test_a_lease_lasts_from_the_send_of_its_renewal_and_goes_to_the_sandbo
     assert min(deadline for deadline, _ in box.leases) <= arrivals[0]
 
 
-async def test_a_confirmation_without_a_lease_gives_none(tmp_path, replica):
+async def test_confirmation_without_lease_duration_grants_no_lease(tmp_path, replica):
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
         await replica.until(lambda: len(replica.beats) > 3)
@@ -598,7 +592,7 @@ async def test_after_a_third_of_a_lease_without_confirmation_another_replica_is_
     assert len(replica.beats) >= 2, "it renews several times a lease, whatever its own pace"
 
 
-async def test_starts_name_the_generation_and_registration_of_their_set(tmp_path, replica):
+async def test_starts_carry_the_generation_and_registration_of_their_set(tmp_path, replica):
     replica.assignments, replica.registration = [assignment()], 44
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -606,7 +600,7 @@ async def test_starts_name_the_generation_and_registration_of_their_set(tmp_path
     assert box.started_under == {(ALLOCATION, 50): (0, 44)}
 
 
-async def test_an_old_or_empty_set_stops_nothing_not_even_of_a_returned_node(tmp_path, replica):
+async def test_stale_or_empty_set_stops_nothing_even_after_the_node_rejoins(tmp_path, replica):
     replica.assignments, replica.registration = [assignment()], 44
     box = MemorySandboxer()
     async with agent(settings_for(tmp_path, replica), box):
@@ -621,7 +615,7 @@ async def test_an_old_or_empty_set_stops_nothing_not_even_of_a_returned_node(tmp
         assert box.records[(ALLOCATION, 50)].state == "running"
 
 
-async def test_what_the_cluster_is_unsure_of_is_told_again_with_its_old_sequence(tmp_path, replica):
+async def test_unsure_attempts_are_reported_again_with_their_old_sequence(tmp_path, replica):
     replica.assignments = [assignment()]
     async with agent(settings_for(tmp_path, replica), MemorySandboxer()):
         await replica.until(lambda: replica.state(ALLOCATION, 50) == "running")

@@ -1,4 +1,4 @@
-"""A real replica and a real agent: a submitted job runs in control groups and its end comes back."""
+"""A real replica and a real agent: submitted jobs run in cgroups and their exits are reported."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any
 
 import aiohttp
 import pytest
-from agent_process import AgentProcess
 
 from agents.sandbox_client import SandboxClient
+from tests.support.agent_process import AgentProcess
 from tests.support.replicas import Answered, ReplicaCluster
 
 pytestmark = pytest.mark.root
@@ -96,13 +96,13 @@ async def test_a_submitted_job_runs_in_a_cgroup_whose_limit_files_equal_the_spec
     assert members, "the workload is in it"
 
 
-async def test_the_exit_of_a_batch_job_comes_back_and_it_stays_complete(small):
+async def test_batch_job_exit_is_reported_and_job_stays_complete(small):
     await small.submit("once", "exit 0", kind="batch")
     done = await small.allocation("once", lambda a: a["state"] == "complete")
     assert (done["exit"]["code"], done["exit"]["reason"], done["exit"]["status_known"]) == (0, "exited", True)
 
 
-async def test_a_job_that_dies_is_started_again_by_its_policy_and_its_limit(small):
+async def test_failed_job_is_restarted_according_to_its_policy_and_limit(small):
     await small.submit("fails", "exit 3", kind="batch", restartPolicy="OnFailure", backoffLimit=1)
     failed = await small.allocation("fails", lambda a: a["state"] == "failed" and a["attempt"] == 2)
     assert failed["exit"]["code"] == 3
@@ -126,7 +126,7 @@ async def test_a_stopped_job_ends_and_frees_its_node(small):
     assert all(amount == 0 for amount in nodes[0]["allocated"].values() if isinstance(amount, int))
 
 
-async def test_an_agent_killed_and_started_again_reports_the_exit_that_nobody_saw(small, shared):
+async def test_restarted_agent_reports_an_exit_that_it_missed(small, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
     await small.submit("waits", f"read line < {gate}; exit 23", kind="batch", restartPolicy="Never")
@@ -140,7 +140,7 @@ async def test_an_agent_killed_and_started_again_reports_the_exit_that_nobody_sa
     assert (ended["exit"]["code"], ended["attempt"]) == (23, 1)
 
 
-async def test_a_sandboxer_killed_leaves_the_job_running_and_its_end_is_known_later(small, shared):
+async def test_job_survives_a_sandboxer_kill_and_its_exit_is_reported_later(small, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
     await small.submit("orphan", f"read line < {gate}; exit 0", kind="batch", restartPolicy="Never")

@@ -1,4 +1,4 @@
-"""Agent, real sandboxer and real workloads; the replica is the test's own half of the session."""
+"""The agent with a real sandboxer and real workloads, against a fake replica."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from agent_process import AgentProcess
-from agent_replica import ReplicaHalf
 
 from agents.sandbox_client import SandboxClient
 from scheduler.model import Limits, Workload
 from scheduler.session import Assignment, StopOrder
+from tests.support.agent_process import AgentProcess
+from tests.support.agent_replica import ReplicaHalf
 
 pytestmark = pytest.mark.root
 
@@ -115,7 +115,7 @@ async def wait_for_line(replica: ReplicaHalf, text: str) -> str:
     raise AssertionError(f"{text!r} never came")
 
 
-async def test_output_is_read_followed_and_ends(node, replica, shared):
+async def test_logs_can_be_read_and_followed_to_the_end(node, replica, shared):
     gate = shared / "gate"
     os.mkfifo(gate)
     await order(replica, shell(f"echo one; echo two >&2; cat {gate}; printf last"))

@@ -1,4 +1,4 @@
-"""The benchmark measures real processes and says what it measured."""
+"""Run the Raft benchmark briefly with real processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from skerry.bench_values import Values, write
 from skerry.stream import open_stream
 
 
-async def test_a_short_run_gives_every_figure_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bench_raft, "QUIET_PATIENCE_S", 0.0)
     result = await run_bench(runs=1, seconds=0.3, outstanding=[16, 1], strikes=0)
     assert set(result) == {"environment", "runs", "peers", "results", "ratios"}
@@ -32,7 +32,7 @@ async def test_a_short_run_gives_every_figure_of_ours(monkeypatch: pytest.Monkey
     assert "leader killed" not in table
 
 
-async def test_a_cluster_goes_on_after_every_way_to_lose_its_leader(tmp_path: Path) -> None:
+async def test_cluster_recovers_from_each_leader_fault(tmp_path: Path) -> None:
     async with Cluster(tmp_path, crossings=True) as cluster:
         for strike in (Strike.CUT, Strike.STOP):
             assert 0 < await cluster.failover_ms(strike) < 15_000
@@ -50,11 +50,11 @@ async def test_stream_has_production_limits_routing_and_validation(tmp_path: Pat
             await stream.close()
 
 
-def test_a_ratio_is_of_medians_and_its_range_of_rounds() -> None:
+def test_ratio_uses_medians_and_reports_the_range_of_rounds() -> None:
     assert ratio([2.0, 6.0, 9.0], [2.0, 2.0, 1.0]) == {"median": 3.0, "min": 1.0, "max": 9.0}
 
 
-def test_the_state_under_measurement_is_whole_in_a_snapshot() -> None:
+def test_key_value_state_survives_a_snapshot() -> None:
     values, other = Values(), Values()
     values.apply([Entry(1, 1, NOOP, b"")])
     values.apply([Entry(1, each, COMMAND, write(b"k%d" % (each % 3), b"v%d" % each)) for each in range(9)])

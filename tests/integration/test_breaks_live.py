@@ -1,4 +1,4 @@
-"""`--break absence-stops` on a real agent with real workloads: it does what production must not, and is found out."""
+"""A real agent started with `--break stop-unlisted-allocations` misbehaves, and the checker catches it."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from agent_process import AgentProcess
-from agent_replica import ReplicaHalf
 
 from chaos.trace.check import check_directory
 from scheduler.model import Limits, Workload
 from scheduler.session import Assignment
+from tests.support.agent_process import AgentProcess
+from tests.support.agent_replica import ReplicaHalf
 
 pytestmark = pytest.mark.root
 
@@ -69,21 +69,24 @@ async def _ran_into_an_empty_set(agent: BrokenAgent, replica: ReplicaHalf) -> No
     await _runs(replica, "default/other.0")  # so the set was taken in
 
 
-async def test_a_broken_agent_stops_what_no_set_names_and_the_checker_names_the_stop(agent, replica, tmp_path):
-    agent.breaks = ("absence-stops",)
+async def test_mutated_agent_stops_unlisted_allocation_and_checker_reports_it(agent, replica, tmp_path):
+    agent.breaks = ("stop-unlisted-allocations",)
     await _ran_into_an_empty_set(agent, replica)
     await replica.until(lambda: any(report.state == "exited" for report in replica.reports(ALLOCATION)))
     assert "DELIBERATELY BROKEN" in agent.log
     await agent.end()
-    found = {each.name: each for each in check_directory(tmp_path / "trace").invariants}["absence-never-stops"]
+    found = {each.name: each for each in check_directory(tmp_path / "trace").invariants}["no-unrequested-stop"]
     assert found.ok is False
     assert ALLOCATION in found.detail
-    assert any("absence-stops" in file.read_text().splitlines()[0] for file in (tmp_path / "trace").glob("a1-*.jsonl"))
+    assert any(
+        "stop-unlisted-allocations" in file.read_text().splitlines()[0]
+        for file in (tmp_path / "trace").glob("a1-*.jsonl")
+    )
 
 
-async def test_an_honest_agent_lets_it_run(agent, replica, tmp_path):
+async def test_unmutated_agent_keeps_unlisted_allocation_running(agent, replica, tmp_path):
     await _ran_into_an_empty_set(agent, replica)
     assert not any(report.state == "exited" for report in replica.reports(ALLOCATION))
     await agent.end()
-    found = {each.name: each for each in check_directory(tmp_path / "trace").invariants}["absence-never-stops"]
+    found = {each.name: each for each in check_directory(tmp_path / "trace").invariants}["no-unrequested-stop"]
     assert found.ok is not False

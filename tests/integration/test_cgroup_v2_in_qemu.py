@@ -1,4 +1,4 @@
-"""The sandboxer on a pure cgroup v2: in a virtual machine, since this one may have none."""
+"""The sandboxer on pure cgroup v2, in a virtual machine because the host may not have it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Three drivers on one loop agree, say honestly what happened, and survive what disks and links do."""
+"""Three drivers on one event loop agree, report outcomes accurately, and survive disk and network faults."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_proposals_are_applied_everywhere_in_one_order() -> None:
             assert replica.machine.commands == data
 
 
-async def test_callers_of_one_iteration_share_a_frame() -> None:
+async def test_proposals_of_one_loop_iteration_share_a_frame() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         before = leader.store.frames
@@ -66,7 +66,7 @@ async def test_a_confirmed_read_sees_what_was_acknowledged() -> None:
         assert leader.driver.applied_index >= max(indexes)
 
 
-async def test_a_leader_cut_off_never_answers_success() -> None:
+async def test_partitioned_leader_never_reports_success() -> None:
     async with DriverCluster() as cluster:
         old = await cluster.leader()
         cluster.isolate(old.name)
@@ -84,7 +84,7 @@ async def test_a_leader_cut_off_never_answers_success() -> None:
         assert old.machine.commands == [b"kept"]
 
 
-async def test_a_deadline_is_kept_and_the_outcome_is_unknown() -> None:
+async def test_proposal_times_out_with_unknown_outcome() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         for follower in cluster.followers(leader):
@@ -134,7 +134,7 @@ async def test_writes_that_pile_up_become_one_frame() -> None:
         assert follower.store.frames - before <= 2
 
 
-async def test_a_leader_whose_disk_hangs_makes_way_and_comes_back() -> None:
+async def test_leader_with_hung_disk_steps_down_and_rejoins() -> None:
     async with DriverCluster() as cluster:
         old = await cluster.leader()
         await cluster.until(lambda: not old.store.needs_spare, "a spare segment")
@@ -150,7 +150,7 @@ async def test_a_leader_whose_disk_hangs_makes_way_and_comes_back() -> None:
         assert [event for event in old.observer.of("disk") if event["us"] >= 20_000], "a slow write is told"
 
 
-async def test_a_start_tells_the_trace_what_the_store_held() -> None:
+async def test_startup_traces_the_recovered_store() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         done = await leader.driver.propose(b"one", timeout_s=5)
@@ -206,7 +206,7 @@ async def test_a_single_voter_commits_alone() -> None:
         assert leader.driver.status().voters == ("n1",)
 
 
-async def test_a_restart_finds_everything() -> None:
+async def test_restart_recovers_all_entries() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         data = [b"%d" % number for number in range(50)]
@@ -301,7 +301,7 @@ async def test_a_follower_with_a_full_disk_stays_and_catches_up_later() -> None:
         await poor.driver.wait_applied(outcome.index, timeout_s=15)
 
 
-async def test_an_impossible_message_is_dropped_and_the_replica_goes_on() -> None:
+async def test_invalid_message_is_dropped_and_replica_continues() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         term = leader.driver.core.term
@@ -314,7 +314,7 @@ async def test_an_impossible_message_is_dropped_and_the_replica_goes_on() -> Non
         await leader.driver.propose(b"x", timeout_s=5)
 
 
-async def test_stopping_answers_everybody_and_releases_the_store() -> None:
+async def test_stop_fails_pending_calls_and_closes_the_store() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         for follower in cluster.followers(leader):
@@ -328,7 +328,7 @@ async def test_stopping_answers_everybody_and_releases_the_store() -> None:
         cluster.start(leader.name)  # the directory is free again
 
 
-async def test_what_happened_is_told_in_the_words_of_the_trace() -> None:
+async def test_driver_emits_trace_events() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         roles: list[RoleChanged] = []
@@ -348,7 +348,7 @@ async def test_what_happened_is_told_in_the_words_of_the_trace() -> None:
         assert roles[0].why
 
 
-async def test_a_leader_hands_over_while_writes_go_on_and_none_is_lost() -> None:
+async def test_leadership_transfer_under_load_loses_no_write() -> None:
     async with DriverCluster() as cluster:
         old = await cluster.leader()
         term = old.driver.core.term
@@ -368,7 +368,7 @@ async def test_a_leader_hands_over_while_writes_go_on_and_none_is_lost() -> None
             assert len(replica.machine.commands) == len(done) + 1
 
 
-async def test_a_leader_names_its_successor() -> None:
+async def test_leadership_transfer_to_named_voter() -> None:
     async with DriverCluster() as cluster:
         old = await cluster.leader()
         wanted = cluster.followers(old)[1]
@@ -378,7 +378,7 @@ async def test_a_leader_names_its_successor() -> None:
             await old.driver.hand_over()
 
 
-async def test_a_leader_whose_successor_cannot_answer_goes_on() -> None:
+async def test_leader_continues_if_transfer_target_is_unreachable() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
         wanted = cluster.followers(leader)[0].name

@@ -1,4 +1,4 @@
-"""A replica whose state went wrong finds out, gives it up and gets another, with real threads and files."""
+"""A diverged replica detects it and refetches its state, with real threads and files."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_replicas_compare_equal_digests_at_the_same_indexes() -> None:
         assert {replica.driver.standing for replica in cluster.replicas.values()} == {Standing.OK}
 
 
-async def test_a_follower_in_the_minority_gives_its_state_up_and_gets_the_leaders() -> None:
+async def test_diverged_follower_refetches_state_from_leader() -> None:
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
         await write(cluster, 8)
@@ -97,7 +97,7 @@ async def test_a_follower_in_the_minority_gives_its_state_up_and_gets_the_leader
         assert digests(wrong)[max(digests(wrong))] == digests(leader)[max(digests(leader))]
 
 
-async def test_it_takes_entries_and_acknowledges_them_while_its_state_is_fetched() -> None:
+async def test_follower_acknowledges_entries_during_refetch() -> None:
     """With the third replica away, every commit needs the one whose state is wrong."""
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
@@ -117,7 +117,7 @@ async def test_it_takes_entries_and_acknowledges_them_while_its_state_is_fetched
         assert b"meanwhile" in wrong.machine.commands
 
 
-async def test_a_leader_in_the_minority_hands_over_first() -> None:
+async def test_diverged_leader_transfers_leadership_first() -> None:
     async with DriverCluster(config=SMALL) as cluster:
         old = await cluster.leader()
         await write(cluster, 8)
@@ -130,10 +130,10 @@ async def test_a_leader_in_the_minority_hands_over_first() -> None:
         assert new is not old
         assert new.driver.core.term == term + 1
         whys = [event["why"] for event in new.observer.of("role")]
-        assert f"{old.name} hands its leadership over" in whys, "it did not wait for a time-out"
+        assert f"{old.name} hands its leadership over" in whys, "it did not wait for a timeout"
 
 
-async def test_no_majority_halts_writes_and_says_so() -> None:
+async def test_no_majority_halts_writes_and_is_traced() -> None:
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
         await write(cluster, 8)
@@ -149,7 +149,7 @@ async def test_no_majority_halts_writes_and_says_so() -> None:
         assert await leader.driver.read_index(timeout_s=5), "what is there can be read"
 
 
-async def test_a_third_that_comes_back_decides() -> None:
+async def test_returning_voter_breaks_the_tie() -> None:
     async with DriverCluster(config=SMALL) as cluster:
         leader = await cluster.leader()
         await write(cluster, 8)
@@ -165,7 +165,7 @@ async def test_a_third_that_comes_back_decides() -> None:
         assert leader.driver.core.role is Role.LEADER
 
 
-async def test_a_state_that_was_given_up_is_not_used_after_a_restart() -> None:
+async def test_diverged_state_is_not_used_after_restart() -> None:
     async with DriverCluster(config=SMALL | {"snapshot_entries": 20}) as cluster:
         leader = await cluster.leader()
         await write(cluster, 8)

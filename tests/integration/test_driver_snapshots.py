@@ -1,4 +1,4 @@
-"""Snapshots through real drivers: real loop, real threads, disks that forget; ten times the log's bound and more."""
+"""Snapshots with real drivers and threads, on disks that lose unsynced data."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SMALL = {
     "election_timeout_ns": 1_000_000_000,
     "snapshot_entries": 50,
     "snapshot_log_bytes": 1 << 20,
-    "keep_tail_entries": 10,
+    "snapshot_catchup_entries": 10,
     "snapshot_chunk_bytes": 4096,
     "log_entries_max": 1000,
 }
@@ -25,7 +25,7 @@ async def write(leader: Replica, count: int, *, tag: str = "w", size: int = 100)
     return data
 
 
-async def test_ten_times_the_logs_bound_is_written_and_it_goes_on() -> None:
+async def test_writes_continue_past_ten_times_the_log_limit() -> None:
     async with DriverCluster(config=SMALL | {"snapshot_entries": 300}) as cluster:
         leader = await cluster.leader()
         data = await write(leader, 10_000)
@@ -54,7 +54,7 @@ async def test_a_follower_that_was_down_while_the_log_was_compacted_catches_up_b
         await cluster.until(lambda: leader.driver.core.progress[gone].pace is Pace.REPLICATE, "the stream")
 
 
-async def test_a_transfer_goes_on_after_a_cut_link_and_a_restarted_receiver() -> None:
+async def test_transfer_resumes_after_partition_and_receiver_restart() -> None:
     async with DriverCluster(config=SMALL | {"snapshot_chunk_bytes": 2000, "log_entries_max": 100_000}) as cluster:
         leader = await cluster.leader()
         gone = cluster.followers(leader)[0].name
@@ -106,7 +106,7 @@ async def test_power_lost_everywhere_in_the_middle_of_snapshots_loses_nothing() 
         )
 
 
-async def test_consensus_goes_on_while_a_snapshot_takes_its_time() -> None:
+async def test_slow_snapshot_does_not_block_commits() -> None:
     async with DriverCluster(config=SMALL | {"log_entries_max": 100_000}) as cluster:
         leader = await cluster.leader()
         leader.machine.gate.clear()

@@ -1,4 +1,4 @@
-"""The route table over real sockets: good calls, and every kind of bad one."""
+"""The HTTP server over real sockets, with valid and invalid requests."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def problem(answer: aiohttp.ClientResponse) -> dict[str, Any]:
     return document
 
 
-async def test_a_good_call_is_decoded_and_answered_as_json():
+async def test_valid_request_is_decoded_and_gets_a_json_response():
     async with served() as (_, http):
         async with http.post("/v1/things", json={"name": "a", "count": 3}, headers=auth()) as answer:
             assert (answer.status, await answer.json()) == (200, {"name": "A", "count": 3})
@@ -176,7 +176,7 @@ async def test_a_bad_query_parameter_is_400_and_named(query):
         assert document["details"]["path"].startswith("?s")
 
 
-async def test_a_wrong_or_missing_token_is_401_and_a_small_scope_403():
+async def test_bad_token_is_401_and_insufficient_scope_is_403():
     async with served() as (api, http):
         for headers in ({}, auth("wrong-token"), {"Authorization": "Basic eDp5"}, {"Authorization": "Bearer "}):
             async with http.get("/v1/things/a", headers=headers) as answer:
@@ -196,7 +196,7 @@ async def test_public_routes_need_no_token():
             assert answer.status == 200
 
 
-async def test_unknown_paths_and_methods_are_problems_too():
+async def test_unknown_paths_and_methods_get_problem_documents():
     async with served() as (api, http):
         async with http.get("/v2/what", headers=auth()) as answer:
             assert (answer.status, (await problem(answer))["code"]) == (404, "not-found")
@@ -206,7 +206,7 @@ async def test_unknown_paths_and_methods_are_problems_too():
         assert ("PUT", "/v1/things", 405) in api.observed or ("PUT", "", 405) in api.observed
 
 
-async def test_whatever_can_be_read_whole_answers_head_without_a_body():
+async def test_non_streaming_routes_support_head():
     async with served() as (_, http):
         for path in ("/healthz", "/v1/things/a"):
             async with http.get(path, headers=auth()) as read, http.head(path, headers=auth()) as answer:
@@ -231,7 +231,7 @@ async def test_a_body_over_the_limit_is_413_whether_announced_or_not():
             assert answer.status == 413
 
 
-async def test_a_claim_of_a_gigabyte_is_413_at_once():
+async def test_gigabyte_content_length_is_413_immediately():
     async with served() as (_, http):
         host, port = http._base_url.host, http._base_url.port
         reader, writer = await asyncio.open_connection(host, port)
@@ -249,14 +249,14 @@ async def test_another_content_type_is_415():
         assert (answer.status, (await problem(answer))["code"]) == (415, "unsupported-media-type")
 
 
-async def test_a_body_that_was_forgotten_is_named():
+async def test_missing_body_is_reported():
     async with (
         served() as (_, http),
         http.post("/v1/things", headers=auth(), skip_auto_headers=["Content-Type"]) as answer,
     ):
         document = await problem(answer)
         assert (answer.status, document["code"]) == (415, "unsupported-media-type")
-        assert "takes a body" in document["detail"]
+        assert "Content-Type header is missing" in document["detail"]
 
 
 async def test_a_body_that_does_not_arrive_is_408():
@@ -272,7 +272,7 @@ async def test_a_body_that_does_not_arrive_is_408():
         writer.close()
 
 
-async def test_an_unexpected_exception_is_500_and_the_connection_goes_on():
+async def test_unexpected_exception_is_500_and_keeps_the_connection():
     async with served() as (api, http):
         api.raises = ZeroDivisionError("inner secret")
         async with http.get("/v1/things/a", headers=auth()) as answer:
@@ -327,7 +327,7 @@ async def test_calls_past_the_limit_are_429_and_streams_do_not_count():
         ("GET /" + "x" * 20_000 + " HTTP/1.1\r\nHost: x\r\n", "8190"),
     ],
 )
-async def test_what_is_no_request_gets_a_problem_document_too(head: str, said: str) -> None:
+async def test_malformed_request_gets_a_problem_document(head: str, said: str) -> None:
     async with served() as (_, http):
         reader, writer = await asyncio.open_connection(http._base_url.host, http._base_url.port)
         writer.write(f"{head}\r\nabc".encode())
@@ -353,7 +353,7 @@ async def test_headers_and_request_lines_that_are_too_long_are_refused():
             assert answer.status == 200
 
 
-async def test_the_description_lists_every_route_with_schemas_and_errors():
+async def test_openapi_lists_every_route_with_schemas_and_errors():
     async with served() as (_, http), http.get("/openapi.json") as answer:
         document = await answer.json()
     assert document["openapi"] == "3.1.0"
@@ -372,7 +372,7 @@ async def test_the_description_lists_every_route_with_schemas_and_errors():
     assert {"Problem", "Thing"} <= set(document["components"]["schemas"])
 
 
-async def test_a_port_in_use_is_said_with_port_setting_and_remedy():
+async def test_port_in_use_error_names_port_setting_and_fix():
     first = await listen(handling({}), "127.0.0.1:0", key="replica.listen_api")
     try:
         with pytest.raises(PortInUse) as caught:
@@ -385,7 +385,7 @@ async def test_a_port_in_use_is_said_with_port_setting_and_remedy():
         await first.close()
 
 
-async def test_the_networks_own_client_makes_calls_and_tells_what_was_never_sent():
+async def test_network_client_distinguishes_unsent_requests():
     async with served() as (_, http), AiohttpNetwork().client() as client:
         address = str(http._base_url.authority)  # type: ignore[union-attr]
         stored = await client.call(address, "POST", "/v1/things", headers=auth(), body=b'{"name": "a", "count": 3}')

@@ -1,4 +1,4 @@
-"""Leases end to end: real replica, agents, sandboxers; the node is cut off, its agent stopped or killed."""
+"""Node leases with real processes, while the node is partitioned or its agent is paused or killed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from agent_process import AgentProcess
 
+from tests.support.agent_process import AgentProcess
 from tests.support.relay import Relay
 from tests.support.replicas import ReplicaCluster, free_ports
 
@@ -115,7 +115,7 @@ class Field:
 async def field(tmp_path: Path, other_cgroups: object) -> AsyncIterator[Field]:
     more = {
         "SKERRY_LEASE_DURATION_MS": str(int(LEASE_S * 1000)),
-        "SKERRY_LEASE_DELTA_MS": str(int(DELTA_S * 1000)),
+        "SKERRY_LEASE_FENCE_MARGIN_MS": str(int(DELTA_S * 1000)),
     }
     async with ReplicaCluster(tmp_path, 1, more=more) as cluster:
         await cluster.start()
@@ -139,7 +139,7 @@ def alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-async def test_a_silent_node_ends_its_stop_workload_before_the_replacement_starts_and_keeps_the_others(field):
+async def test_silent_node_fences_its_workload_before_the_replacement_starts(field):
     await field.cluster.submit(
         "strict", via="n1", command=["/bin/sh", "-c", STUBBORN], on_disconnect="stop",
         terminationGracePeriodSeconds=int(GRACE_S),
@@ -228,7 +228,7 @@ async def test_copied_agent_directory_is_rejected_with_an_alert_but_a_restart_is
             await original.clean_up()
 
 
-async def test_a_second_agent_of_a_node_from_another_directory_is_refused_while_the_first_lives(field):
+async def test_second_agent_with_another_directory_is_rejected_while_the_first_runs(field):
     node = NODES[0]
     relay = field.relays[node]
     twin = AgentProcess(

@@ -1,4 +1,4 @@
-"""A connection that is given up takes with it what it has not delivered, on a real kernel."""
+"""Aborting a connection discards its unsent data, on a real kernel."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from cluster.aiohttp_network import _shut
 
 
-def test_what_was_not_sent_yet_never_arrives_after_a_connection_was_given_up() -> None:
+def test_unsent_data_never_arrives_after_an_abort() -> None:
     """It is asked again on another one; a partition may have held it up for a minute."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         near = socket.create_connection(server.getsockname())

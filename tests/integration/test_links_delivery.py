@@ -1,4 +1,4 @@
-"""Links between two replicas over real sockets: delivery, requests, time-outs, restarts."""
+"""Links between two replicas over real sockets: delivery, RPC, timeouts and restarts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def test_messages_arrive_in_order_in_both_directions():
         assert [m.match_index for _, m in one.heard] == list(range(200))
 
 
-async def test_each_knows_what_who_is_linked_to_it_understands():
+async def test_linked_peers_learn_each_others_command_version():
     async with pair() as (one, two, _):
         await both_up(one, two)
         assert (one.links.understood(), two.links.understood()) == ({"n2": 2}, {"n1": 1})
@@ -34,7 +34,7 @@ async def test_each_knows_what_who_is_linked_to_it_understands():
         await until(lambda: one.links.understood() == {}, "n2 is gone")
 
 
-async def test_messages_of_one_turn_of_the_loop_share_a_frame():
+async def test_messages_from_one_loop_iteration_share_a_frame():
     async with pair() as (one, two, _):
         await both_up(one, two)
         before = one.links.peers_status()[0].sent_bytes
@@ -58,7 +58,7 @@ async def test_a_message_to_an_unknown_or_absent_peer_is_dropped_without_harm():
         await one.stop()
 
 
-async def test_a_megabyte_batch_passes_and_leaves_heartbeats_their_turn():
+async def test_megabyte_batch_does_not_starve_heartbeats():
     async with pair() as (one, two, _):
         await both_up(one, two)
         for number in range(8):
@@ -73,7 +73,7 @@ async def test_a_request_is_answered_over_the_reverse_link():
         assert two.served == [("n1", "read-index", b"body")]
 
 
-async def test_an_error_of_the_serving_side_arrives_with_code_hint_and_details():
+async def test_server_error_arrives_with_code_hint_and_details():
     async with pair() as (one, two, _):
         two.serve_error = NotLeader("n2 does not lead", hint="ask n3", leader="n3")
         with pytest.raises(PeerError) as caught:
@@ -99,7 +99,7 @@ async def test_an_unexpected_exception_while_serving_is_an_internal_error_and_th
         assert await one.links.request("n2", "again", b"", timeout_s=3) == b"again:"
 
 
-async def test_a_request_without_answer_ends_at_its_deadline_with_unknown_outcome():
+async def test_request_without_response_times_out_with_unknown_outcome():
     async with pair() as (one, two, _):
         await both_up(one, two)
         two.hold = asyncio.Event()
@@ -197,7 +197,7 @@ async def test_the_trace_pairs_every_send_with_its_recv(tmp_path):
     assert not any("a-token-for-tests" in json.dumps(e) for e in events)
 
 
-async def test_heartbeats_are_sampled_and_work_is_not(tmp_path):
+async def test_only_heartbeats_are_sampled(tmp_path):
     async with pair(trace_dir=tmp_path, heartbeat_sample=10) as (one, two, _):
         await both_up(one, two)
         for number in range(100):
@@ -211,7 +211,7 @@ async def test_heartbeats_are_sampled_and_work_is_not(tmp_path):
     assert sends[-1]["index"] == 101
 
 
-async def test_routine_calls_are_sampled_on_both_sides_alike_and_others_are_not(tmp_path):
+async def test_sampled_methods_are_sampled_alike_on_both_sides(tmp_path):
     async with pair(trace_dir=tmp_path, heartbeat_sample=10, routine=("row",)) as (one, two, _):
         await both_up(one, two)
         for _ in range(20):
@@ -227,7 +227,7 @@ async def test_routine_calls_are_sampled_on_both_sides_alike_and_others_are_not(
     assert len([e for e in sends.values() if e["type"] == "answer"]) == 5
 
 
-async def test_a_peer_whose_process_ended_is_told_as_gone():
+async def test_exited_peer_is_reported_as_down():
     async with pair() as (one, two, _):
         await both_up(one, two)
         assert one.gone == []
@@ -235,7 +235,7 @@ async def test_a_peer_whose_process_ended_is_told_as_gone():
         await until(lambda: "n2" in one.gone, "nobody listens there, and its link closed")
 
 
-async def test_answers_to_a_former_life_are_not_taken_for_answers_to_this_one():
+async def test_responses_to_an_earlier_incarnation_are_ignored():
     async with pair() as (one, two, _):
         await both_up(one, two)
         two.hold = asyncio.Event()
@@ -253,7 +253,7 @@ async def test_answers_to_a_former_life_are_not_taken_for_answers_to_this_one():
         assert await asyncio.gather(*after) == [b"read:0", b"read:1"]
 
 
-async def test_a_call_that_comes_when_nobody_waits_for_it_any_more_is_not_begun():
+async def test_request_past_its_deadline_is_not_started():
     async with pair() as (one, two, _):
         await both_up(one, two)
         link, clock = one.links._links["n2"], SystemClock()

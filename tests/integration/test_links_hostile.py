@@ -1,4 +1,4 @@
-"""What must never get in, and never take the process down."""
+"""Invalid and malicious peers are rejected and cannot crash the process."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_a_wrong_hello_is_refused_with_its_code_and_a_hint(changes, code):
         assert problem["hint"]
 
 
-async def test_a_formed_cluster_refuses_one_of_another_id_and_another_generation():
+async def test_different_cluster_id_or_generation_is_rejected():
     async with Target() as member:
         member.cluster_id = "a" * 32
         assert (await knock(member, hello(cluster_id="b" * 32)))[1]["code"] == "wrong-cluster"
@@ -114,7 +114,7 @@ async def test_both_sides_log_a_refusal_clearly():
                 await member.stop()
 
 
-async def test_who_dials_a_replica_that_is_stopping_is_told_so_and_nobody_calls_it_an_error():
+async def test_dialing_a_stopping_replica_is_rejected_without_an_error_log():
     with capture_logs() as logs:
         async with Target() as member:
             member.links._gate.close()
@@ -129,7 +129,7 @@ async def test_garbage_as_hello_is_a_bad_hello():
             assert (status, problem["code"]) == (400, "bad-hello")
 
 
-async def test_a_store_that_was_replaced_is_cut_off_and_not_let_in_again():
+async def test_replaced_store_is_disconnected_and_rejected():
     async with pair() as (one, two, _):
         await both_up(one, two)
         one.retired = (two.store_id,)
@@ -204,7 +204,7 @@ async def ended(reader: asyncio.StreamReader) -> bytes:
             return b""
 
 
-async def test_a_frame_that_claims_a_gigabyte_is_cut_before_it_is_buffered():
+async def test_oversized_frame_closes_the_link_before_it_is_buffered():
     async with Target() as member:
         upgrade = (
             f"GET /v1/links HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
@@ -250,7 +250,7 @@ async def test_bytes_that_are_not_http_are_answered_400_and_closed():
         assert (await knock(member, hello(to="n3")))[0] == 409
 
 
-async def test_a_request_head_that_drips_in_is_cut():
+async def test_slow_request_headers_time_out():
     listener = await listen(
         handling({}), "127.0.0.1:0", key="k", limits=ListenLimits(header_timeout_s=0.3, connections_max=3)
     )
@@ -266,7 +266,7 @@ async def test_a_request_head_that_drips_in_is_cut():
         await listener.close()
 
 
-async def test_on_a_full_port_idle_connections_make_room_and_those_in_use_do_not():
+async def test_full_port_evicts_idle_connections_but_not_active_ones():
     go_on, asked = asyncio.Event(), []
 
     async def answer(request: web.BaseRequest) -> web.Response:

@@ -1,6 +1,6 @@
-"""The same links, hostile visitors and HTTP calls on uvloop, the loop that replicas run on.
+"""Rerun the transport and HTTP tests on uvloop, which replicas use.
 
-uvloop's transports differ from asyncio's in what they derive from and in how they abort.
+uvloop's transports differ from asyncio's in their base classes and in how they abort.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SCENARIOS = [
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
-def test_it_holds_on_uvloop_too(scenario):
+def test_passes_on_uvloop(scenario):
     async def bounded() -> None:
         async with asyncio.timeout(30):
             await scenario()

@@ -1,4 +1,4 @@
-"""Links under cuts: each direction alone, healing with and without the end of the old connections."""
+"""Links under one-way and two-way partitions, and recovery with closed or hanging connections."""
 
 from __future__ import annotations
 

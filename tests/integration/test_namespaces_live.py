@@ -1,4 +1,4 @@
-"""Namespaces as an operator meets them: the command line against a replica."""
+"""``skerry namespace`` against a real replica."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ requests = { cpu = "500m" }
 """
 
 
-async def test_a_namespace_is_limited_shown_and_freed_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_namespace_quota_is_set_shown_and_removed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "job.toml").write_text(JOB)
     async with ReplicaCluster(tmp_path / "cluster", 1) as cluster:
         await cluster.start()

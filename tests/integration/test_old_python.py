@@ -1,4 +1,4 @@
-"""The oldest Python that we say we run on: what it does wrong is mended."""
+"""Workarounds for bugs in the oldest supported Python version."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def python_3_11_2() -> str:
 
 
 @pytest.mark.parametrize("python", [sys.executable, python_3_11_2], ids=["this", "system"])
-def test_a_time_out_after_a_failed_task_group_is_a_time_out(python: object) -> None:
+def test_timeout_after_a_failed_task_group_raises_timeout_error(python: object) -> None:
     """Taken for a cancellation, it ended an agent's dialling for good, without a word."""
     program = python() if callable(python) else str(python)
     ran = subprocess.run(

@@ -1,4 +1,4 @@
-"""Pools as an operator meets them: the command line, a cluster of three, and nodes of two pools."""
+"""``skerry pool`` against three replicas and nodes in two pools."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ requests = { cpu = "500m" }
 """
 
 
-async def test_a_pool_is_overcommitted_filled_and_then_offers_less(
+async def test_pool_is_overcommitted_filled_and_then_reduced(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "job.toml"
@@ -41,7 +41,7 @@ async def test_a_pool_is_overcommitted_filled_and_then_offers_less(
         try:
             await other.connect(cluster.link_ports["n1"], cluster.link_token)
             refused = await skerry("run", str(file), "--no-wait", code=1)
-            assert "let the job go to pool default, as a1 is in" in refused
+            assert "move the job to pool default, which contains a1" in refused
             await node.connect(cluster.link_ports["n3"], cluster.link_token, pool="batch")
             assert "b1    batch" in await skerry("node", "ls")
             await skerry("run", str(file), "--no-wait")
@@ -58,12 +58,12 @@ async def test_a_pool_is_overcommitted_filled_and_then_offers_less(
             assert await skerry("pool", "rm", "batch") == "pool batch: removed\n"
             assert "overbooked b1" in await skerry("pool", "show", "batch")
             assert "(over)" in await skerry("node", "ls")
-            assert "more cpu than it offers" in await skerry("node", "show", "b1")
+            assert "more cpu allocated than offered" in await skerry("node", "show", "b1")
             assert (len(node.desired), len(node.stops), len(other.desired)) == (3, 0, 0)
 
             refused = await skerry("pool", "set", "batch", "--overcommit-memory", "3", code=1)
             assert "from 1 (no overcommit) to 2" in refused
-            assert "no pool" in await skerry("pool", "set", "all", code=1)
+            assert "is reserved" in await skerry("pool", "set", "all", code=1)
             assert "there is no pool btach" in await skerry("pool", "show", "btach", code=1)
         finally:
             await other.close()

@@ -1,4 +1,4 @@
-"""Placement profiles as an operator meets them: the command line, a cluster of three, and alike nodes."""
+"""``skerry scheduler`` against three replicas and identical nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The real toxiproxy-python drives our proxy; cuts are silent; bad input is an answer, not a crash."""
+"""The chaos proxy's HTTP API and toxics, driven by the real toxiproxy-python client."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ async def echo(streams: tuple[asyncio.StreamReader, asyncio.StreamWriter], data:
     return await asyncio.wait_for(reader.readexactly(len(data)), DEADLINE_S)
 
 
-async def test_toxiproxy_python_does_everything_it_can_do(world: World) -> None:
+async def test_every_toxiproxy_python_operation_works(world: World) -> None:
     server = toxiproxy.Toxiproxy()
 
     def drive() -> None:
@@ -195,7 +195,7 @@ async def test_a_large_transfer_through_a_slow_reader_is_complete_and_bounded(wo
     writer.close()
 
 
-async def test_a_cut_stops_even_the_bytes_that_the_proxy_already_holds(world: World) -> None:
+async def test_blackhole_drops_bytes_already_buffered_in_the_proxy(world: World) -> None:
     world.upstream.echo = False
     streams = await world.link()
     await world.call(
@@ -227,7 +227,7 @@ async def test_a_cut_stops_even_the_bytes_that_the_proxy_already_holds(world: Wo
     assert heal["counters"]["bytes_discarded"] > 190_000
 
 
-async def test_a_cut_stops_bytes_that_wait_for_a_receiver_that_does_not_read(world: World) -> None:
+async def test_blackhole_drops_bytes_queued_for_a_stalled_receiver(world: World) -> None:
     """The sink's window is closed: bytes wait in the proxy's output, which a cut must empty."""
     reader, writer = await world.link()
     writer.transport.pause_reading()
@@ -258,7 +258,7 @@ async def test_a_cut_stops_bytes_that_wait_for_a_receiver_that_does_not_read(wor
     writer.close()
 
 
-async def test_a_new_connection_during_a_cut_is_accepted_and_the_far_side_never_hears_of_it(world: World) -> None:
+async def test_connection_during_blackhole_is_accepted_but_not_dialed_upstream(world: World) -> None:
     for stream in ("upstream", "downstream"):
         await world.call("POST", "/proxies/n1~n2/toxics", {"type": "timeout", "stream": stream})
     reader, writer = await world.link()
@@ -391,7 +391,7 @@ async def test_held_bytes_are_delivered_after_the_hold_on_the_same_connection(wo
     streams[1].close()
 
 
-async def test_toxicity_is_one_coin_a_connection_and_the_seed_decides_it(world: World) -> None:
+async def test_toxicity_is_drawn_once_per_connection_from_the_seed(world: World) -> None:
     async def cut_connections(seed: int) -> list[bool]:
         registry = Registry(Events(), seed=seed)
         relay = await registry.create({"name": "p", "upstream": world.upstream_address})
@@ -458,7 +458,7 @@ async def test_bad_requests_get_a_clear_error(
     assert words in answer["error"]
 
 
-async def test_garbage_and_huge_bodies_and_browsers_are_refused_and_the_proxy_lives_on(world: World) -> None:
+async def test_garbage_huge_bodies_and_browsers_are_rejected(world: World) -> None:
     async with world.session.post(world.url + "/proxies", data=b"\xff\x00garbage") as answer:
         assert answer.status == 400
     async with world.session.post(world.url + "/proxies", data=b"[" * 200_000) as answer:
@@ -496,7 +496,7 @@ async def test_the_metrics_name_every_proxy_and_stream(world: World) -> None:
     assert 'proxy="n1~n2"' in text
 
 
-async def test_with_a_token_nobody_without_it_gets_in(world: World) -> None:
+async def test_requests_without_the_token_are_rejected(world: World) -> None:
     runner = web.AppRunner(application(world.registry, token="s3cret"))
     await runner.setup()
     await web.TCPSite(runner, "127.0.0.1", 0).start()

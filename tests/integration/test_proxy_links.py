@@ -1,4 +1,4 @@
-"""Links are cut and healed through toxiproxy-python's thread; the proxy runs as a process with its trace."""
+"""Cutting and healing links through the Toxiproxy client, and the proxy as a traced process."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_a_cut_that_fails_half_way_leaves_nothing_behind(api: str, registr
     assert in_force(registry) == set()
 
 
-async def test_heal_all_removes_what_anybody_injected(api: str, registry: Registry) -> None:
+async def test_heal_all_removes_toxics_from_any_client(api: str, registry: Registry) -> None:
     registry.add_toxic("a1~n1", {"type": "latency", "name": "by-hand"})
     await registry.get("n1~n3").set_enabled(False)
     assert sorted(await ProxyLinks(ToxiproxyClient(api)).heal_all()) == ["a1~n1:by-hand", "n1~n3"]
@@ -114,7 +114,7 @@ async def test_two_servers_are_driven_from_one_process_with_a_token_each(registr
         await second.cleanup()
 
 
-async def test_a_server_that_hangs_or_is_absent_is_an_error_in_time() -> None:
+async def test_hung_or_absent_server_times_out() -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         silent.listen()
@@ -125,7 +125,7 @@ async def test_a_server_that_hangs_or_is_absent_is_an_error_in_time() -> None:
         await ToxiproxyClient(f"http://127.0.0.1:{port}", timeout_s=0.2).proxies()
 
 
-async def test_a_server_that_speaks_nonsense_is_refused() -> None:
+async def test_malformed_server_response_is_an_error() -> None:
     async def nonsense(request: web.Request) -> web.Response:
         return web.Response(text="<html>")
 
@@ -159,7 +159,7 @@ async def first_answer(client: ToxiproxyClient, running: asyncio.Task[int]) -> d
     raise AssertionError(f"it ended with {running.result()}")
 
 
-async def test_nobody_has_the_proxy_process_unpack_a_body() -> None:
+async def test_proxy_does_not_decompress_request_bodies() -> None:
     stop, url = asyncio.Event(), f"http://127.0.0.1:{free_port()}"
     running = asyncio.create_task(run_proxy(ProxyConfig(listen=url.removeprefix("http://")), stop=stop))
     assert await first_answer(ToxiproxyClient(url), running) == {}
@@ -170,7 +170,7 @@ async def test_nobody_has_the_proxy_process_unpack_a_body() -> None:
     assert await asyncio.wait_for(running, 10) == 0
 
 
-async def test_the_proxy_process_serves_its_file_and_writes_a_trace_that_proves_the_silence(tmp_path: Path) -> None:
+async def test_proxy_process_loads_its_file_and_traces_that_no_bytes_crossed_a_cut(tmp_path: Path) -> None:
     proxies, port = tmp_path / "proxies.json", free_port()
     link = free_port()
     entry = {"name": "n1~n2", "listen": f"127.0.0.1:{link}", "upstream": "127.0.0.1:1"}

@@ -18,7 +18,8 @@ from importlib import import_module
 def inject(owner, name, triggers):
     original = getattr(owner, name)
     setattr(owner, name, lambda *args: 1 / 0 if triggers(*args) else original(*args))
-inject(import_module("{Turn.__module__}").{Turn.__name__}, "book", lambda _, new: new.record.spec.priority == 13)
+picker = import_module("{Turn.__module__}").{Turn.__name__}
+inject(picker, "{Turn.book.__name__}", lambda _, new: new.record.spec.priority == 13)
 inject(import_module("{explain.__module__}"), "request_for", lambda job, *_: job.name.startswith("opaque"))
 """
 

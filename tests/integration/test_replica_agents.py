@@ -1,4 +1,4 @@
-"""Agents' sessions against real replicas: placement → running → exit → restart, and refusals."""
+"""Agent sessions against real replicas: the allocation lifecycle and rejected agents."""
 
 from __future__ import annotations
 
@@ -54,10 +54,12 @@ async def test_huge_logical_clock_does_not_cut_off_the_replica(
         await agent.send_raw(encode_frame(Frame("m", clock, clock, Heartbeat(1, {}, (0, 0)))))
         await cluster.submit(f"after-{clock}", via="n2")
         await cluster.whole()
-    assert not any("broke the protocol" in replica.said() for replica in cluster.replicas.values())
+    assert not any("protocol violation by the peer" in replica.said() for replica in cluster.replicas.values())
 
 
-async def test_placed_running_exited_and_started_again(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:
+async def test_allocation_is_placed_runs_exits_and_restarts(
+    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
+) -> None:
     agent = agents["a1"]
     await join(cluster, agent, "n2")
     await cluster.submit("web", via="n3", command=["/bin/sleep", "60"])
@@ -96,16 +98,14 @@ async def test_a_stopped_job_gives_a_committed_stop_order(
     assert not agent.stops, "what is over is told with the next news"
 
 
-async def test_what_runs_unknown_is_answered_with_a_committed_stop(
-    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
-) -> None:
+async def test_unknown_workload_gets_a_committed_stop(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:
     agent = agents["a1"]
     await join(cluster, agent, "n1")
     await agent.status((), (("default/ghost.0", 1),))
     await agent.wait(lambda a: ("default/ghost.0", 1) in a.stops)
 
 
-async def test_heartbeats_are_confirmed_by_a_quorum_and_by_silence_without_one(
+async def test_heartbeats_are_confirmed_only_with_a_quorum(
     cluster: ReplicaCluster, agents: dict[str, FakeAgent]
 ) -> None:
     leader = await cluster.whole()
@@ -119,7 +119,7 @@ async def test_heartbeats_are_confirmed_by_a_quorum_and_by_silence_without_one(
         await agent.wait(lambda a: a.confirmed == 2, 1.5)
 
 
-async def test_a_session_survives_the_loss_of_the_leader_that_does_not_hold_it(
+async def test_session_on_a_follower_survives_leader_loss(
     cluster: ReplicaCluster, agents: dict[str, FakeAgent]
 ) -> None:
     leader = await cluster.whole()
@@ -183,9 +183,7 @@ async def test_status_names_the_replica_that_holds_a_nodes_session(
     assert await cluster.until(gone)
 
 
-async def test_a_hello_that_does_not_fit_is_refused_with_a_code(
-    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
-) -> None:
+async def test_invalid_hello_is_rejected_with_a_code(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:
     wrong: list[tuple[dict[str, Any], str]] = [
         ({"protocol": 99}, "protocol-version"),
         ({"cluster_id": "0" * 32}, "wrong-cluster"),
@@ -206,9 +204,7 @@ async def test_an_agent_without_the_token_is_refused_before_the_upgrade(
     assert caught.value.status == 401
 
 
-async def test_garbage_from_an_agent_ends_its_session_alone(
-    cluster: ReplicaCluster, agents: dict[str, FakeAgent]
-) -> None:
+async def test_malformed_frame_ends_only_that_session(cluster: ReplicaCluster, agents: dict[str, FakeAgent]) -> None:
     await join(cluster, agents["a1"], "n1")
     await join(cluster, agents["a2"], "n1")
     await agents["a1"].send_raw(b"\xc1\xff garbage")
@@ -244,7 +240,7 @@ async def test_many_allocations_are_placed_within_capacity(
     assert all(len(agent.desired) <= 20 for agent in agents.values())
 
 
-async def test_logs_come_through_any_replica_and_go_on_at_the_cursor(
+async def test_logs_are_served_by_any_replica_and_resume_from_the_cursor(
     cluster: ReplicaCluster, agents: dict[str, FakeAgent]
 ) -> None:
     agent = agents["a1"]
@@ -266,7 +262,7 @@ async def test_logs_come_through_any_replica_and_go_on_at_the_cursor(
     assert (caught.value.code, caught.value.problem["retryable"]) == ("node-unreachable", True)
 
 
-async def test_cordoned_nodes_get_no_new_work_and_may_come_back(
+async def test_cordoned_node_gets_no_allocations_until_uncordoned(
     cluster: ReplicaCluster, agents: dict[str, FakeAgent]
 ) -> None:
     await join(cluster, agents["a1"], "n1")

@@ -1,4 +1,4 @@
-"""Bad input of every kind: a clear error with code and hint; nothing lost, nothing hung."""
+"""Bad input gets an error with a code and a hint, and causes no data loss or hang."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def problem(cluster: ReplicaCluster, method: str, path: str, body: Any = N
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_every_call_needs_the_token_but_health_and_description(shared: ReplicaCluster) -> None:
+async def test_all_endpoints_except_health_and_openapi_need_the_token(shared: ReplicaCluster) -> None:
     paths = ["/v1/status", "/v1/jobs", "/v1/nodes", "/v1/events", "/metrics", "/v1/explain/a/b", "/v1/logs/a/b"]
     for path in paths:
         for token in ("", "wrong-token-wrong-token"):
@@ -115,7 +115,7 @@ async def test_every_call_needs_the_token_but_health_and_description(shared: Rep
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_job_file_that_is_wrong_is_refused_with_its_field(shared: ReplicaCluster) -> None:
+async def test_invalid_job_file_is_rejected_with_its_field(shared: ReplicaCluster) -> None:
     for job in WRONG_JOBS:
         refused = await problem(shared, "POST", "/v1/jobs", {"job": job, "request_id": "r"})
         assert (refused.status, refused.code, refused.outcome) == (422, "bad-job", "not-done"), job
@@ -124,7 +124,7 @@ async def test_a_job_file_that_is_wrong_is_refused_with_its_field(shared: Replic
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_a_call_that_is_wrong_is_answered_with_a_problem_document(shared: ReplicaCluster) -> None:
+async def test_invalid_request_gets_a_problem_document(shared: ReplicaCluster) -> None:
     for method, path, body, status in WRONG_CALLS:
         assert (await problem(shared, method, path, body)).status == status, path
 
@@ -257,7 +257,7 @@ async def test_a_port_in_use_is_named_with_its_setting(alone: ReplicaCluster, tm
         port = taken.getsockname()[1]
         for key in ("SKERRY_REPLICA_LISTEN_LINKS", "SKERRY_REPLICA_LISTEN_API"):
             settings = alone.settings("n1") | {
-                "SKERRY_REPLICA_DIR": str(tmp_path / key),
+                "SKERRY_REPLICA_DATA_DIR": str(tmp_path / key),
                 "SKERRY_REPLICA_LISTEN_LINKS": "127.0.0.1:0",
                 "SKERRY_REPLICA_LISTEN_API": "127.0.0.1:0",
                 key: f"127.0.0.1:{port}",
@@ -321,7 +321,7 @@ async def test_a_full_log_refuses_writes_and_still_serves_reads(tmp_path: Path) 
         assert len(await cluster.jobs("n1")) == accepted > 30
 
 
-async def test_a_configuration_that_cannot_be_is_a_usage_error(tmp_path: Path) -> None:
+async def test_invalid_configuration_is_a_usage_error(tmp_path: Path) -> None:
     cluster = ReplicaCluster(tmp_path, 1)
     settings = cluster.settings("n1") | {"SKERRY_REPLICA_PEERS": "n2=127.0.0.1:1"}
     replica = ReplicaProcess("n1", tmp_path, settings)

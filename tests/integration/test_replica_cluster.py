@@ -53,7 +53,7 @@ async def test_the_same_request_id_twice_is_one_job(shared: ReplicaCluster) -> N
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_compare_and_set_refuses_a_version_that_moved_on(shared: ReplicaCluster) -> None:
+async def test_compare_and_set_rejects_a_stale_version(shared: ReplicaCluster) -> None:
     await shared.submit("cas", via="n1", request_id="r-1", expected_version=0)
     with pytest.raises(Answered) as caught:
         await shared.submit("cas", via="n2", request_id="r-2", expected_version=0, command=["/bin/false"])
@@ -104,7 +104,7 @@ async def test_the_next_write_after_a_leader_is_killed_is_acknowledged_within_tw
     assert len(await cluster.jobs(leader)) == 18
 
 
-async def test_calls_in_flight_when_the_leader_dies_end_well_or_say_what_they_do_not_know(
+async def test_requests_in_flight_at_leader_death_succeed_or_report_unknown_outcome(
     cluster: ReplicaCluster,
 ) -> None:
     leader = await cluster.formed()
@@ -140,7 +140,7 @@ async def test_calls_in_flight_when_the_leader_dies_end_well_or_say_what_they_do
     )
 
 
-async def test_after_killing_everything_the_state_is_what_was_acknowledged(cluster: ReplicaCluster) -> None:
+async def test_acknowledged_writes_survive_killing_all_replicas(cluster: ReplicaCluster) -> None:
     answers = {}
     for number in range(20):
         answers[f"default/j{number}"] = await cluster.submit(f"j{number}", via=cluster.names[number % 3])
@@ -152,7 +152,7 @@ async def test_after_killing_everything_the_state_is_what_was_acknowledged(clust
     assert {name: job["index"] for name, job in jobs.items()} == {n: a["index"] for n, a in answers.items()}
 
 
-async def test_without_a_quorum_status_answers_quickly_and_writes_are_refused_honestly(
+async def test_without_a_quorum_status_responds_quickly_and_writes_fail(
     cluster: ReplicaCluster,
 ) -> None:
     leader = await cluster.formed()
@@ -173,7 +173,7 @@ async def test_without_a_quorum_status_answers_quickly_and_writes_are_refused_ho
     assert "default/before" in await cluster.jobs(leader, stale=True)
 
 
-async def test_sigterm_ends_a_replica_in_order_within_two_seconds(cluster: ReplicaCluster) -> None:
+async def test_sigterm_stops_a_replica_gracefully_within_two_seconds(cluster: ReplicaCluster) -> None:
     leader = await cluster.formed()
     started = time.monotonic()
     assert await cluster.replicas[leader].stop() == 0

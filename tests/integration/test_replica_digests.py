@@ -1,4 +1,4 @@
-"""Real replicas, one of which applies by chance: it is found, sends everybody away, and is healed."""
+"""A replica with nondeterministic apply is detected, isolated and repaired."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from scheduler.state import submission
 original = submission.submit
 
 def submit(books, index, command):
-    odd = Path(os.environ["SKERRY_REPLICA_DIR"]) / "odd"
+    odd = Path(os.environ["SKERRY_REPLICA_DATA_DIR"]) / "odd"
     if odd.exists() and command.job.workload.job == "coin":
         command = replace(command, request_id=secrets.token_hex(8))
     return original(books, index, command)
@@ -74,7 +74,7 @@ async def one_state(cluster: ReplicaCluster, via: str) -> dict[str, Any]:
     return found
 
 
-async def test_a_follower_that_applies_by_chance_is_found_and_healed(tmp_path: Path) -> None:
+async def test_diverged_follower_is_detected_and_repaired(tmp_path: Path) -> None:
     async with cluster_in(tmp_path) as cluster:
         await cluster.start()
         leader = await cluster.whole()
@@ -87,12 +87,12 @@ async def test_a_follower_that_applies_by_chance_is_found_and_healed(tmp_path: P
         assert status["leader"] == leader
         said = cluster.replicas[wrong].said()
         assert "state-diverged" in said
-        assert "is being fetched anew" in said
+        assert "is being refetched" in said
         assert len(await cluster.jobs(wrong)) == EVERY + 1
         await cluster.submit("after", via=wrong)
 
 
-async def test_a_leader_that_applies_by_chance_hands_over_and_is_healed(tmp_path: Path) -> None:
+async def test_diverged_leader_transfers_leadership_and_is_repaired(tmp_path: Path) -> None:
     async with cluster_in(tmp_path) as cluster:
         await cluster.start()
         old = await cluster.whole()
@@ -106,7 +106,7 @@ async def test_a_leader_that_applies_by_chance_hands_over_and_is_healed(tmp_path
         assert len(await cluster.jobs(old)) == EVERY + 1, "every acknowledged write is there"
 
 
-async def test_without_a_majority_nothing_is_written_and_it_is_said(tmp_path: Path) -> None:
+async def test_writes_halt_with_an_alert_when_no_majority_agrees(tmp_path: Path) -> None:
     async with cluster_in(tmp_path) as cluster:
         await cluster.start()
         leader = await cluster.whole()

@@ -1,4 +1,4 @@
-"""The event stream, the trace of operations, and an orderly end with everybody connected."""
+"""The event stream, operation tracing, and graceful shutdown with open connections."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_changes_are_streamed_as_they_are_applied_and_resumed_by_index(clu
         assert (await resumed.until("job"))["job"] == "default/two"
 
 
-async def test_the_stream_of_a_restarted_replica_has_everything_again(cluster: ReplicaCluster) -> None:
+async def test_restarted_replica_replays_all_events(cluster: ReplicaCluster) -> None:
     await cluster.submit("one", via="n1")
     await cluster.replicas["n1"].kill()
     await cluster.start("n1")
@@ -75,12 +75,12 @@ async def test_the_stream_of_a_restarted_replica_has_everything_again(cluster: R
         assert (await stream.until("job"))["job"] == "default/one"
 
 
-async def test_a_reader_from_the_future_is_told_of_the_gap(cluster: ReplicaCluster) -> None:
+async def test_subscriber_with_a_future_index_is_notified_of_the_gap(cluster: ReplicaCluster) -> None:
     async with follow(cluster, "n1", since=1 << 40) as stream:
         assert (await stream.next())["k"] == "gap"
 
 
-async def test_sigterm_with_sessions_and_streams_open_ends_everything_in_order(cluster: ReplicaCluster) -> None:
+async def test_sigterm_closes_open_sessions_and_streams_gracefully(cluster: ReplicaCluster) -> None:
     agent = FakeAgent("a1")
     await agent.connect(cluster.link_ports["n1"], cluster.link_token)
     await agent.wait(lambda a: a.index > 0)

@@ -1,8 +1,7 @@
-"""A replica whose disk fills up and gets room again: a real process on a small tmpfs of its own."""
+"""A replica on a small tmpfs that fills up and is then freed."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -10,7 +9,7 @@ import pytest
 
 from tests.support.replicas import Answered, ReplicaCluster
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts")
+pytestmark = pytest.mark.root
 
 MOUNT = """
 import ctypes, os
@@ -18,7 +17,7 @@ libc = ctypes.CDLL(None, use_errno=True)
 def check(result):
     if result:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-where = os.environ["SKERRY_REPLICA_DIR"].encode()
+where = os.environ["SKERRY_REPLICA_DATA_DIR"].encode()
 os.makedirs(where, exist_ok=True)
 CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 0x4000, 1 << 18
 check(libc.unshare(CLONE_NEWNS))
@@ -60,7 +59,7 @@ async def refusal(cluster: ReplicaCluster, name: str) -> Answered | None:
 async def test_a_full_disk_refuses_writes_serves_reads_and_recovers_by_itself(cluster: ReplicaCluster) -> None:
     process = cluster.replicas["n1"].process
     assert process is not None
-    rubbish = Path(f"/proc/{process.pid}/root{cluster.settings('n1')['SKERRY_REPLICA_DIR']}") / "rubbish"
+    rubbish = Path(f"/proc/{process.pid}/root{cluster.settings('n1')['SKERRY_REPLICA_DATA_DIR']}") / "rubbish"
     fill(rubbish)
     accepted: list[str] = []
     while (refused := await refusal(cluster, f"j{len(accepted)}")) is None:

@@ -1,4 +1,4 @@
-"""A leader that is told to stop leaves no gap: real processes, a writer at another replica."""
+"""A leader that shuts down transfers leadership, so writes continue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ELECTION_TIMEOUT_MS = 3_000
 """So long that an election by time-out could not be taken for a hand-over."""
 
 
-async def test_writes_go_on_while_the_leader_is_stopped(tmp_path: Path) -> None:
+async def test_writes_continue_while_the_leader_shuts_down(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, election_timeout_ms=ELECTION_TIMEOUT_MS) as cluster:
         await cluster.start()
         old = await cluster.whole(timeout_s=30)
@@ -32,13 +32,13 @@ async def test_writes_go_on_while_the_leader_is_stopped(tmp_path: Path) -> None:
         gap_ms = max(after - before for before, after in zip([asked, *acked], acked, strict=False)) * 1000
         print(f"longest gap {gap_ms:.0f} ms in {number} writes, the first after {(acked[0] - asked) * 1000:.0f} ms")
         assert gap_ms < ELECTION_TIMEOUT_MS / 2
-        assert "handed the leadership over" in cluster.replicas[old].said()
+        assert "transferred leadership" in cluster.replicas[old].said()
         new = await cluster.formed()
         assert new != old
         assert set(await cluster.jobs(new)) >= {f"default/j{each + 1}" for each in range(number)}
 
 
-async def test_a_cluster_told_to_stop_at_once_does_not_wait_for_successors(tmp_path: Path) -> None:
+async def test_stopping_all_replicas_at_once_does_not_wait_for_a_successor(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()
         await cluster.whole()

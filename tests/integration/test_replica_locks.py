@@ -1,4 +1,4 @@
-"""Locks over real replicas: held through a change of leader, lost in time without a majority, in order."""
+"""Distributed locks against real replicas: leader changes, quorum loss and FIFO order."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ async def test_without_a_majority_a_holder_learns_in_time_that_its_lock_is_lost(
             assert b"lock-lost" in said
 
 
-async def test_a_command_gives_its_exit_code_and_a_request_asked_again_its_first_answer(tmp_path: Path) -> None:
+async def test_lock_command_returns_its_exit_code_and_a_retry_gets_the_first_result(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, 1) as cluster:
         await cluster.start()
         await cluster.formed()
@@ -138,7 +138,7 @@ async def test_a_command_gives_its_exit_code_and_a_request_asked_again_its_first
         assert (over.value.status, over.value.code, over.value.outcome) == (410, "session-expired", "unknown")
 
 
-async def test_a_lock_can_be_given_back_after_a_wrong_name_was_tried(tmp_path: Path) -> None:
+async def test_lock_can_be_released_after_an_invalid_name_was_tried(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, 1) as cluster:
         await cluster.start()
         await cluster.formed()

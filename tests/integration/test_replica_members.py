@@ -127,7 +127,7 @@ async def test_one_replica_grows_to_five_and_shrinks_to_another_one_under_load(c
     assert refused.value.code == "last-voter"
 
 
-async def test_a_dead_replica_is_replaced_by_another_one_and_by_one_of_its_name(cluster: GrowingCluster) -> None:
+async def test_dead_replica_is_replaced_under_a_new_id_and_under_its_own(cluster: GrowingCluster) -> None:
     for name in ("n2", "n3"):
         await cluster.join(name, via="n1")
     async with cluster.writes() as acknowledged:
@@ -165,7 +165,7 @@ async def test_a_removed_replica_that_is_started_again_stays_removed(cluster: Gr
     assert sorted(await cluster.members("n1")) == ["n1", "n3"]
 
 
-async def test_a_replica_that_was_started_before_it_was_told_whom_to_join_is_taken_in(cluster: GrowingCluster) -> None:
+async def test_replica_first_started_without_join_can_still_join(cluster: GrowingCluster) -> None:
     cluster.link_ports["n2"], cluster.api_ports["n2"] = free_ports(2)
     early = JoiningProcess("n2", cluster.directory, cluster.settings("n2"))
     await early.start()

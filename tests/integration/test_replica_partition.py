@@ -54,7 +54,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Partitioned]:
         yield made
 
 
-async def test_a_cut_off_leader_never_answers_success_for_what_later_vanishes(cluster: Partitioned) -> None:
+async def test_partitioned_leader_never_acknowledges_a_write_that_is_lost(cluster: Partitioned) -> None:
     leader = await cluster.whole()
     await cluster.submit("before", via=leader)
     cluster.isolate(leader)
@@ -108,7 +108,7 @@ async def test_a_cut_off_leader_serves_no_stale_read_and_confirms_no_heartbeat(c
     await agent.close()
 
 
-async def test_a_follower_that_cannot_reach_the_leader_says_what_it_does_not_know(cluster: Partitioned) -> None:
+async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster: Partitioned) -> None:
     leader = await cluster.whole()
     follower = next(cluster.followers(leader))
     cluster.relays[follower, leader].cut()

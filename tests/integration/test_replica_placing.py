@@ -1,4 +1,4 @@
-"""The leader dies while it places: every attempt is bound once, capacity holds, the trace agrees."""
+"""The leader dies during scheduling: every attempt is placed once and no node is overcommitted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def keep_session(agent: FakeAgent, cluster: ReplicaCluster) -> None:
             await asyncio.sleep(0.3)
 
 
-async def test_the_leader_dies_while_it_places(tmp_path: Path) -> None:
+async def test_leader_dies_during_scheduling(tmp_path: Path) -> None:
     agents = [FakeAgent(f"a{i}", cpu=2000) for i in range(3)]
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()

@@ -1,4 +1,4 @@
-"""Linearizable reads of real replicas: by lease at the leader, and by its word at the others."""
+"""Linearizable reads: by lease on the leader, and by read index on followers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ async def lease_reads(cluster: ReplicaCluster, name: str) -> float:
         return float(found[1])
 
 
-async def test_every_replica_reads_what_was_written_just_before_and_the_leader_asks_nobody(tmp_path: Path) -> None:
+async def test_every_replica_reads_the_latest_write_and_the_leader_uses_its_lease(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path, 3, more={"SKERRY_RAFT_READ_LEASE_MS": "3000"}) as cluster:
         await cluster.start()
         leader = await cluster.whole()

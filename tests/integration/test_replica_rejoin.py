@@ -115,7 +115,7 @@ async def test_a_replica_that_lost_its_directory_has_no_vote_learns_and_becomes_
 async def _the_old_store_is_refused(cluster: ReplicaCluster, tmp_path: Path) -> None:
     """The directory that was lost turns up again, after another store took its place."""
     await cluster.replicas["n3"].kill()
-    settings = cluster.settings("n3") | {"SKERRY_REPLICA_DIR": str(tmp_path / "old")}
+    settings = cluster.settings("n3") | {"SKERRY_REPLICA_DATA_DIR": str(tmp_path / "old")}
     old = ReplicaProcess("n3", tmp_path / "again", settings)
     await old.start()
 
@@ -151,7 +151,7 @@ async def test_a_log_damaged_in_the_middle_retires_its_store_and_the_replica_com
     assert "store-corrupt" in cluster.replicas["n2"].said()
 
     async def is_in_the_trace() -> bool:
-        notes = [event for event in events(tmp_path, "n2", "note") if f"store {store} is damaged" in event["text"]]
+        notes = [event for event in events(tmp_path, "n2", "note") if f"store {store} is corrupt" in event["text"]]
         return bool(notes) and configurations(tmp_path, "n1")[-1] == "voters n1 n2 n3"
 
     await cluster.until(is_in_the_trace)
@@ -162,13 +162,13 @@ async def test_a_log_damaged_in_the_middle_retires_its_store_and_the_replica_com
     await cluster.whole()
 
 
-async def test_a_cloned_replica_does_not_start_and_one_that_looks_like_the_original_is_heard_by_nobody(
+async def test_cloned_replica_fails_to_start_or_is_ignored_by_its_peers(
     cluster: ReplicaCluster, tmp_path: Path
 ) -> None:
     shutil.copytree(tmp_path / "n3", tmp_path / "clone")
     links, api = free_ports(2)
     settings = cluster.settings("n3") | {
-        "SKERRY_REPLICA_DIR": str(tmp_path / "clone"),
+        "SKERRY_REPLICA_DATA_DIR": str(tmp_path / "clone"),
         "SKERRY_REPLICA_LISTEN_LINKS": f"127.0.0.1:{links}",
         "SKERRY_REPLICA_LISTEN_API": f"127.0.0.1:{api}",
     }

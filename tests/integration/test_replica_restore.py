@@ -1,4 +1,4 @@
-"""Backups, restores and a lone survivor, on real processes, with an agent whose workloads go on."""
+"""Backup, restore and single-survivor recovery, while an agent's workloads keep running."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from agent_process import AgentProcess
 
 from cluster.dice import SystemDice
 from raft.disk import RealDisk
 from raft.messages import COMMAND, Entry
 from raft.store.log_store import LogStore
+from tests.support.agent_process import AgentProcess
 from tests.support.replicas import ROOT, Answered, ReplicaCluster
 
 pytestmark = pytest.mark.root
@@ -73,7 +73,7 @@ def alive(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
-async def test_a_restored_cluster_takes_over_what_runs_stops_what_it_does_not_know_and_starts_what_ended(
+async def test_restored_cluster_adopts_known_stops_unknown_and_restarts_exited_workloads(
     cluster: ReplicaCluster, agent: AgentProcess
 ) -> None:
     strict = {"command": ["/bin/sleep", "600"], "on_disconnect": "stop"}
@@ -104,7 +104,7 @@ async def test_a_restored_cluster_takes_over_what_runs_stops_what_it_does_not_kn
     assert (code, told["index"]) == (0, made["index"])
     await cluster.start("n1")
     again = await running(cluster, "kept", via="n1")
-    assert (again["pid"], again["epoch"]) == (kept["pid"], kept["epoch"]), "it was not started anew"
+    assert (again["pid"], again["epoch"]) == (kept["pid"], kept["epoch"]), "it was not restarted"
 
     async def stopped() -> bool:
         return not alive(later["pid"])

@@ -1,4 +1,4 @@
-"""Shards on real processes: all replicas decide, a killed one loses its arcs, its work is placed once all the same."""
+"""All replicas schedule. A killed replica loses its shards, and its jobs are still placed exactly once."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def places(directory: Path) -> list[dict[str, Any]]:
     return list(found.values())
 
 
-async def test_a_replica_dies_while_all_of_them_place(tmp_path: Path) -> None:
+async def test_replica_dies_while_all_replicas_schedule(tmp_path: Path) -> None:
     agents = [FakeAgent(f"a{i}", cpu=2000) for i in range(8)]
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()

@@ -1,4 +1,4 @@
-"""A client's calls in flight while the leader dies: real replicas, each write done once."""
+"""Client requests in flight when the leader dies take effect exactly once."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ JOBS = 240
 AT_ONCE = 80
 
 
-async def test_no_write_is_lost_or_doubled_when_the_leader_dies_under_them(tmp_path: Path) -> None:
+async def test_no_write_is_lost_or_duplicated_when_the_leader_dies(tmp_path: Path) -> None:
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()
         old = await cluster.whole(timeout_s=30)
@@ -41,7 +41,7 @@ async def test_no_write_is_lost_or_doubled_when_the_leader_dies_under_them(tmp_p
         assert {answer["outcome"] for answer in acknowledged} == {"created"}, "nothing came twice"
 
 
-async def test_a_change_whose_answer_died_with_the_leader_takes_effect_once(tmp_path: Path) -> None:
+async def test_change_whose_response_was_lost_takes_effect_once(tmp_path: Path) -> None:
     """It is committed, and taken back by somebody else before it is asked again: then it must not come back."""
     async with ReplicaCluster(tmp_path) as cluster:
         await cluster.start()

@@ -29,9 +29,7 @@ async def get(cluster: ReplicaCluster, path: str, token: str | None = None) -> t
         return answer.status, await answer.read()
 
 
-async def test_a_fetched_trace_is_what_the_processes_wrote_and_goes_on_where_it_ended(
-    cluster: ReplicaCluster, tmp_path: Path
-) -> None:
+async def test_fetched_trace_matches_the_files_and_fetching_resumes(cluster: ReplicaCluster, tmp_path: Path) -> None:
     source, out = tmp_path / "trace", tmp_path / "fetched"
     # the torn tail of a process that was killed: never given
     torn = source / "a9-0badcafe.jsonl"
@@ -76,14 +74,14 @@ async def test_only_trace_files_are_served(cluster: ReplicaCluster, tmp_path: Pa
     assert (await get(cluster, "/v1/trace?offset=1"))[0] == 400
 
 
-async def test_a_trace_needs_a_token_and_a_wrong_one_is_told(cluster: ReplicaCluster, tmp_path: Path) -> None:
+async def test_trace_needs_a_valid_token(cluster: ReplicaCluster, tmp_path: Path) -> None:
     assert (await get(cluster, "/v1/trace", token="wrong-token"))[0] == 401
     with pytest.raises(ApiError) as refused:
         await fetch_trace([cluster.url("n1")], token="wrong-token", out=tmp_path / "out")
     assert refused.value.status == 401
 
 
-async def test_a_fetch_names_who_does_not_answer(cluster: ReplicaCluster, tmp_path: Path) -> None:
+async def test_fetch_names_unreachable_replicas(cluster: ReplicaCluster, tmp_path: Path) -> None:
     dead = "http://127.0.0.1:9"
     found = await fetch_trace([dead, cluster.url("n2")], token=cluster.api_token, out=tmp_path / "out")
     assert (found.unreachable, found.files > 0) == ((dead,), True)
@@ -91,7 +89,7 @@ async def test_a_fetch_names_who_does_not_answer(cluster: ReplicaCluster, tmp_pa
         await fetch_trace([dead], token=cluster.api_token, out=tmp_path / "out")
 
 
-async def test_a_replica_is_ready_while_it_has_a_leader_and_not_when_it_is_left_alone(cluster: ReplicaCluster) -> None:
+async def test_replica_is_ready_only_while_it_has_a_leader(cluster: ReplicaCluster) -> None:
     for name in cluster.names:
         ready = await cluster.call("GET", "/readyz", via=name)
         assert (ready["ready"], ready["id"]) == (True, name)

@@ -1,4 +1,4 @@
-"""The conformance suite that also runs on cgroup v2 in the virtual machine, on this machine's cgroups."""
+"""Run the sandboxer conformance suite on this machine's cgroups."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from tests.integration.sandbox_rig import Decoys
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 
 
 @pytest.mark.root

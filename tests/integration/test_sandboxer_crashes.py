@@ -1,4 +1,4 @@
-"""Deaths of agents and sandboxers, and what the next sandboxer makes of what is left."""
+"""Recovery and adoption after the agent or the sandboxer is killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.integration.sandbox_rig import CLUSTER, Rig, alive, assignment, child
 
 pytestmark = pytest.mark.root
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 
 WAIT_FOR_FILE = "while [ ! -e {} ]; do sleep 0.02; done; exit {}"
 
@@ -60,7 +60,7 @@ async def test_workloads_do_not_notice_the_death_of_an_agent(rig: Rig, shared: P
 
 
 @pytest.mark.parametrize("kind", ["hybrid", "v1"])
-async def test_after_its_sandboxer_is_killed_keep_runs_on_stop_dies_and_exit_status_is_right(
+async def test_sandboxer_kill_spares_keep_workloads_kills_stop_workloads_and_preserves_exit_status(
     make_rig: Callable[..., Rig], shared: Path, kind: str
 ) -> None:
     rig = make_rig(kind)
@@ -94,7 +94,7 @@ async def test_after_its_sandboxer_is_killed_keep_runs_on_stop_dies_and_exit_sta
     assert not alive(signalled.pid)
 
 
-async def test_an_adopted_workload_is_still_held_to_its_memory_and_killed_whole(rig: Rig, shared: Path) -> None:
+async def test_adopted_workload_keeps_its_memory_limit_and_is_oom_killed_as_a_whole(rig: Rig, shared: Path) -> None:
     script = f"while [ ! -e {shared / 'go'} ]; do sleep 0.02; done; "
     script += "python3 -c 'x=[]\nwhile 1: x.append(bytearray(1<<20))'; sleep 60"
     await rig.client.start(assignment("default/hog.0", "/bin/sh", "-c", script, memory=32 << 20))
@@ -106,10 +106,10 @@ async def test_an_adopted_workload_is_still_held_to_its_memory_and_killed_whole(
     assert record.exit.reason == "oom"
 
 
-async def test_the_next_sandboxer_counts_a_workloads_time_from_its_start(rig: Rig) -> None:
-    short = await rig.client.start(assignment("default/short.0", "sleep", "100", run_s_max=2))
+async def test_active_deadline_counts_from_the_original_start_after_adoption(rig: Rig) -> None:
+    short = await rig.client.start(assignment("default/short.0", "sleep", "100", active_deadline_s=2))
     over_s = time.monotonic() + 2
-    longer = await rig.client.start(assignment("default/longer.0", "sleep", "100", run_s_max=60))
+    longer = await rig.client.start(assignment("default/longer.0", "sleep", "100", active_deadline_s=60))
     await rig.kill_sandboxer()
     await until(lambda: time.monotonic() > over_s, "its time is over")
     assert alive(short.pid)
@@ -123,7 +123,7 @@ async def test_the_next_sandboxer_counts_a_workloads_time_from_its_start(rig: Ri
     assert alive(longer.pid)
 
 
-async def test_an_exit_while_no_sandboxer_lived_is_never_given_an_invented_status(rig: Rig, shared: Path) -> None:
+async def test_exit_while_no_sandboxer_ran_has_unknown_status(rig: Rig, shared: Path) -> None:
     record = await rig.client.start(assignment("default/gone.0", *waits_for(shared / "go", 3)))
     await rig.kill_sandboxer()
     (shared / "go").touch()
@@ -134,7 +134,7 @@ async def test_an_exit_while_no_sandboxer_lived_is_never_given_an_invented_statu
     assert (ended.code, ended.signal, ended.reason, ended.status_known) == (None, None, "lost", False)
 
 
-async def test_a_kernel_that_cannot_tell_an_adopted_exit_is_not_guessed_for(rig: Rig, shared: Path) -> None:
+async def test_adopted_exit_status_is_unknown_if_the_kernel_cannot_report_it(rig: Rig, shared: Path) -> None:
     await rig.client.start(assignment("default/w.0", *waits_for(shared / "go", 3)))
     await rig.kill_sandboxer()
     await launch_dying(rig, "kernel-cannot-tell")
@@ -142,7 +142,7 @@ async def test_a_kernel_that_cannot_tell_an_adopted_exit_is_not_guessed_for(rig:
     ended = (await rig.exited("default/w.0")).exit
     assert ended is not None
     assert (ended.code, ended.signal, ended.reason, ended.status_known) == (None, None, "lost", False)
-    assert "no longer knows" in ended.detail
+    assert "no longer available" in ended.detail
 
 
 async def test_fences_and_exits_outlive_the_sandboxer(rig: Rig) -> None:
@@ -246,7 +246,7 @@ async def test_a_reused_process_id_is_never_signalled(rig: Rig) -> None:
     await until(lambda: not alive(init), "the init ended, and with it its hold on the node's users")
 
 
-async def test_groups_of_nobody_are_removed_at_the_start(rig: Rig) -> None:
+async def test_orphan_cgroups_are_removed_at_startup(rig: Rig) -> None:
     await rig.kill_sandboxer()
     for tree in trees(rig.node):
         os.mkdir(f"{tree}/default_half.0@4")
@@ -255,7 +255,7 @@ async def test_groups_of_nobody_are_removed_at_the_start(rig: Rig) -> None:
     assert await rig.client.list() == []
 
 
-async def test_a_torn_journal_is_cut_and_a_damaged_one_kept_aside(rig: Rig) -> None:
+async def test_torn_journal_is_truncated_and_corrupt_journal_is_backed_up(rig: Rig) -> None:
     for epoch in (1, 2, 3):
         await rig.client.start(assignment("default/w.0", "true", epoch=epoch))
         await rig.exited("default/w.0", epoch)
@@ -348,7 +348,7 @@ async def test_on_a_full_disk_nothing_starts_and_everything_can_be_stopped(
     assert ended.reason == "stopped"
 
 
-async def test_leaving_without_stopping_keeps_the_workloads(rig: Rig) -> None:
+async def test_shutdown_without_stop_workloads_leaves_them_running(rig: Rig) -> None:
     record = await rig.client.start(assignment("default/w.0", "sleep", "100"))
     pid = rig.client.hello.pid
     await rig.client.shutdown(stop_workloads=False)
@@ -361,7 +361,7 @@ async def test_leaving_without_stopping_keeps_the_workloads(rig: Rig) -> None:
     assert adopted.state == "running"
 
 
-async def test_the_trace_tells_what_happened_in_order(rig: Rig) -> None:
+async def test_trace_records_events_in_order(rig: Rig) -> None:
     await rig.client.start(assignment("default/w.0", "sleep", "100", epoch=8))
     await rig.kill_sandboxer()
     await rig.connect()
@@ -394,7 +394,7 @@ def linux_kill(pidfd: int) -> None:
 
 async def launch_dying(rig: Rig, step: str) -> None:
     rig.directory.mkdir(exist_ok=True)
-    command = [sys.executable, "-S", "-s", str(Path(__file__).with_name("dying_sandboxer.py")), step, "--detach"]
+    command = [sys.executable, "-S", "-s", str(ROOT / "tests/integration/dying_sandboxer.py"), step, "--detach"]
     command += ["--dir", str(rig.directory), "--node", rig.node, "--cluster", CLUSTER]
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT)}
     with (rig.directory / "dying.log").open("ab") as log:

@@ -1,4 +1,4 @@
-"""What a workload may and what it sees: nothing of the node's privileges, nothing of its neighbours."""
+"""Workloads have no privileges on the node, and cannot see other workloads."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_a_workload_has_no_capability_and_gains_none(rig: Rig, network: st
     assert said.splitlines()[-1] == "me-0"
 
 
-async def test_calls_that_reach_beyond_a_workload_are_refused(rig: Rig) -> None:
+async def test_dangerous_syscalls_are_denied(rig: Rig) -> None:
     said = await output_of(rig, "p/calls.0", SYSTEM_PYTHON, "-S", "-c", PRIVILEGED)
     answers = dict(line.split(" = ") for line in said.splitlines())
     assert answers.pop("getpid") == "done"
@@ -100,7 +100,7 @@ async def test_the_kernels_settings_and_a_workloads_own_limits_are_read_only(rig
     assert said.count("Read-only file system") + said.count("Permission denied") >= 3
 
 
-async def test_the_init_of_a_workload_is_no_way_to_the_nodes_own_files(rig: Rig) -> None:
+async def test_workload_cannot_reach_host_files_through_its_init(rig: Rig) -> None:
     ways = ("root/proc/sys/kernel/core_pattern", "root/sys/fs/cgroup", "cwd/etc", "exe", "maps", "ns/mnt", "mem")
     script = "; ".join(f"cat /proc/1/{way} 2>&1 >/dev/null || true" for way in ways)
     said = (await output_of(rig, "p/init.0", "/bin/sh", "-c", script)).splitlines()
@@ -132,7 +132,7 @@ async def test_shells_interpreters_and_busybox_work_as_usual(rig: Rig) -> None:
     assert await output_of(rig, "p/busybox.0", "busybox", "sh", "-c", "echo a | busybox tr a b") == "b\n"
 
 
-async def test_network_none_is_loopback_alone_and_its_low_ports_may_be_used(rig: Rig) -> None:
+async def test_network_none_has_only_loopback_and_allows_low_ports(rig: Rig) -> None:
     program = (
         "import socket; print([name for _, name in socket.if_nameindex()]);"
         "s = socket.create_server(('127.0.0.1', 80)); c = socket.create_connection(('127.0.0.1', 80)); print('talks')"
@@ -143,7 +143,7 @@ async def test_network_none_is_loopback_alone_and_its_low_ports_may_be_used(rig:
     assert "'lo'" in said
 
 
-async def test_a_workload_cannot_order_its_own_sandboxer(rig: Rig) -> None:
+async def test_workload_cannot_connect_to_the_sandboxer(rig: Rig) -> None:
     socket_path = rig.directory / "sandboxer.sock"
     program = (
         "import socket; s = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET); s.settimeout(5);"

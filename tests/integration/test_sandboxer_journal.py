@@ -1,4 +1,4 @@
-"""The journal's process: what it leaves in the file."""
+"""Journal compaction by the writer process."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def attempt(number: int) -> list[journal_file.Record]:
     return records if number % 1000 == 0 else [*records, {"k": "forget", **key}]
 
 
-def test_a_journal_stays_small_and_means_the_same_however_many_attempts_there_were(tmp_path: Path) -> None:
+def test_compaction_keeps_the_journal_small_and_equivalent(tmp_path: Path) -> None:
     path = tmp_path / "journal"
     records = [
         {"k": "boot", "b": "boot-1"},

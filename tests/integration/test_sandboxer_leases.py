@@ -1,4 +1,4 @@
-"""The real sandboxer holds the lease by itself: nobody renews, it is stopped, it is replaced."""
+"""The real sandboxer enforces the node lease without an agent, after a pause, and after a restart."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def now_ns() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
 
 
-async def test_with_its_agent_gone_stop_workloads_end_by_deadline_and_grace_and_keep_ones_run_on(rig: Rig) -> None:
+async def test_lease_expiry_without_an_agent_stops_only_stop_workloads(rig: Rig) -> None:
     deadline_ns = await rig.renew(0.6, 5)
     strict = await rig.client.start(
         assignment("default/strict.0", *STUBBORN, on_disconnect="stop", grace_s=1), registration=5
@@ -54,7 +54,7 @@ async def test_past_the_deadline_or_under_an_older_registration_nothing_starts(r
     assert (await rig.client.start(strict, registration=5)).state == "running"
 
 
-async def test_a_sandboxer_that_was_stopped_over_the_deadline_fences_before_it_takes_a_renewal(rig: Rig) -> None:
+async def test_sandboxer_paused_past_the_deadline_fences_before_applying_a_renewal(rig: Rig) -> None:
     deadline_ns = await rig.renew(0.3, 5)
     sleeper = assignment("default/strict.0", "sleep", "100", on_disconnect="stop")
     strict = await rig.client.start(sleeper, registration=5)
@@ -73,7 +73,7 @@ async def test_a_sandboxer_that_was_stopped_over_the_deadline_fences_before_it_t
 
 
 @pytest.mark.parametrize("kind", ["hybrid", "none"])
-async def test_a_new_sandboxer_knows_the_lease_of_the_one_before(make_rig: Callable[..., Rig], kind: str) -> None:
+async def test_restarted_sandboxer_recovers_the_lease(make_rig: Callable[..., Rig], kind: str) -> None:
     rig = make_rig(kind)
     await rig.connect()
     await rig.renew(30.0, 5)

@@ -1,4 +1,4 @@
-"""Workload networks: addresses, published ports, and that all of it goes away while nothing of others changes."""
+"""Workload networking: bridge addresses, published ports and cleanup."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ async def test_a_published_port_leads_to_the_workloads_own_port(rig: Rig, bystan
     assert not taken(port)
 
 
-async def test_a_job_that_names_no_network_gets_an_address_of_its_own_and_can_reach_its_node(rig: Rig) -> None:
+async def test_default_network_gives_an_address_and_reaches_the_node(rig: Rig) -> None:
     with socket.create_server(("0.0.0.0", 0)) as server:
         port = server.getsockname()[1]
         program = (
@@ -201,7 +201,7 @@ async def test_a_keep_workload_is_served_again_after_its_sandboxer_was_killed(ri
     assert not taken(port)
 
 
-async def test_what_a_killed_sandboxer_left_is_removed_by_the_next(rig: Rig) -> None:
+async def test_stale_interfaces_are_removed_by_the_next_sandboxer(rig: Rig) -> None:
     port = free_port()
     await echo(rig, "n/gone.0", port)
     record = await rig.record("n/gone.0")
@@ -223,14 +223,14 @@ async def test_a_helper_that_dies_is_replaced(rig: Rig) -> None:
     await answering(port)
 
 
-async def test_an_interface_of_somebody_else_with_our_name_is_left_alone(rig: Rig) -> None:
+async def test_foreign_interface_with_the_bridge_name_is_left_alone(rig: Rig) -> None:
     name = bridge_name(CLUSTER, rig.node)
     ip("link", "add", name, "type", "bridge")
     ip("link", "set", name, "alias", "mine, hands off")
     try:
         record = await rig.client.start(assignment("n/w.0", "sleep", "9", network="bridge"))
         assert record.exit is not None
-        assert "is not this node's" in record.exit.detail
+        assert "belongs to another node" in record.exit.detail
         assert socket.if_nametoindex(name)
     finally:
         ip("link", "del", name)
@@ -247,7 +247,7 @@ async def test_two_nodes_on_one_machine_have_subnets_of_their_own(make_rig: Call
     assert not subnets[0].overlaps(subnets[1])
 
 
-async def test_who_reads_slowly_gets_all_that_was_sent_before_the_end(rig: Rig) -> None:
+async def test_slow_reader_receives_all_data_before_eof(rig: Rig) -> None:
     port = free_port()
     command = (SYSTEM_PYTHON, "-c", ANSWER, str(port))
     record = await rig.client.start(assignment("n/answer.0", *command, network="bridge", ports={port: port}))
@@ -264,7 +264,7 @@ async def test_who_reads_slowly_gets_all_that_was_sent_before_the_end(rig: Rig) 
     assert await asyncio.to_thread(read) == ANSWER_BYTES
 
 
-async def test_a_service_may_be_asked_for_many_times_without_leaving_connections(rig: Rig) -> None:
+async def test_many_requests_leak_no_connections(rig: Rig) -> None:
     port = free_port()
     await echo(rig, "n/echo.0", port)
     (helper,) = helpers(rig)

@@ -1,4 +1,4 @@
-"""What workloads get where all want more than there is: as much as was booked for each."""
+"""Under CPU or memory contention, workloads are treated according to their requests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BUSY = ("taskset", "--cpu-list", str(min(os.sched_getaffinity(0))), "/bin/sh", "
 """All on one processor: over several, shares also depend on how the kernel balances them against other programs."""
 
 
-async def test_processors_that_are_short_are_shared_as_they_were_booked(rig: Rig) -> None:
+async def test_contended_cpu_is_shared_in_proportion_to_requests(rig: Rig) -> None:
     for name, cpu in (("large", 1200), ("small", 300)):
         await rig.client.start(assignment(f"default/{name}.0", *BUSY, booked=Capacity(cpu, MIB, 9)))
 
@@ -37,7 +37,7 @@ async def test_processors_that_are_short_are_shared_as_they_were_booked(rig: Rig
     assert 2.5 < large / small < 6, "four to one"
 
 
-async def test_who_uses_more_than_was_booked_goes_first_where_the_nodes_memory_runs_out(rig: Rig) -> None:
+async def test_workload_above_its_memory_request_is_oom_killed_first(rig: Rig) -> None:
     """Though another uses more: that was booked for it."""
     hold = "x = b'x' * (90 << 20); print('has it', flush=True); import time; time.sleep(99)"
     within = await rig.client.start(

@@ -1,4 +1,4 @@
-"""Without privileges workloads still run, and the sandboxer says what it cannot promise."""
+"""A rootless sandboxer runs workloads and reports which isolation features are missing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 from tests.integration.qemu.machine import PYTHON
 
-HERE = Path(__file__).resolve().parent
+ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 NOBODY = 65534
 
 
@@ -24,9 +24,9 @@ def public() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="skerry-public-") as name:
         directory = Path(name)
         directory.chmod(0o755)
-        shutil.copytree(HERE.parents[1] / "agents/sandboxer", directory / "agents/sandboxer")
+        shutil.copytree(ROOT / "agents/sandboxer", directory / "agents/sandboxer")
         (directory / "agents/__init__.py").touch()
-        for file in (HERE / "qemu/conformance.py", HERE / "unprivileged_run.py"):
+        for file in (ROOT / "tests/integration/qemu/conformance.py", ROOT / "tests/integration/unprivileged_run.py"):
             shutil.copy(file, directory)
         (directory / "node").mkdir()
         os.chown(directory / "node", NOBODY, NOBODY)
@@ -48,7 +48,7 @@ def test_workloads_run_unprivileged_and_the_level_is_degraded_with_every_reason(
     assert done.returncode == 0, done.stderr[-3000:] + (public / "node/log").read_text()[-2000:]
     told = json.loads(done.stdout)
     assert told["hello"]["isolation"] == "degraded"
-    for reason in ("RLIMIT_AS", "CPU and pids are not bounded", "no bridge network (user id 65534"):
+    for reason in ("RLIMIT_AS", "CPU and pids are not bounded", "no bridge network (UID 65534"):
         assert reason in told["hello"]["isolation_why"]
     assert "no namespaces" not in told["hello"]["isolation_why"], "a user namespace gives them"
     processes, hostname, capabilities, addresses, mounted = told["inside"].split()

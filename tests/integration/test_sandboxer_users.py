@@ -1,4 +1,4 @@
-"""A workload of root's is root inside, and outside a user that nobody else is."""
+"""Each workload is root in its user namespace and has a unique UID on the host."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.integration.test_sandboxer_isolation import output_of, said_by
 
 pytestmark = pytest.mark.root
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = next(path for path in Path(__file__).resolve().parents if (path / "pyproject.toml").exists())
 
 
 def status_of(pid: int) -> dict[str, str]:
@@ -55,7 +55,7 @@ async def sleeps(rig: Rig, allocation: str) -> WorkloadRecord:
     return await rig.client.start(assignment(allocation, "sleep", "100"))
 
 
-async def test_every_workload_is_another_user_outside_and_root_inside(make_rig: Callable[..., Rig]) -> None:
+async def test_each_workload_is_root_inside_with_a_unique_host_uid(make_rig: Callable[..., Rig]) -> None:
     nodes = [make_rig(), make_rig()]
     seen = []
     for node in nodes:
@@ -72,7 +72,7 @@ async def test_every_workload_is_another_user_outside_and_root_inside(make_rig: 
     assert blocks[0] == blocks[1] == blocks[2] != blocks[3] == blocks[4] == blocks[5]
 
 
-async def test_the_init_is_the_same_user_and_as_powerless(rig: Rig) -> None:
+async def test_init_has_the_same_uid_and_no_privileges(rig: Rig) -> None:
     record = await sleeps(rig, "u/w.0")
     path = next(tree for tree in trees(rig.node) if "/pids/" in tree) + "/u_w.0@1"
     identity = json.loads(base.get_identity(path) or b"")
@@ -82,7 +82,7 @@ async def test_the_init_is_the_same_user_and_as_powerless(rig: Rig) -> None:
     assert status_of(init)["Uid"].split() == status_of(init)["Gid"].split() == [str(identity["user"])] * 4
 
 
-async def test_a_workload_neither_reads_nor_writes_what_is_roots(rig: Rig, shared: Path) -> None:
+async def test_workload_cannot_read_or_write_root_owned_files(rig: Rig, shared: Path) -> None:
     secret, guarded, public = (shared / name for name in ("secret", "guarded", "public"))
     for file, mode in ((secret, 0o600), (guarded, 0o644), (public, 0o644)):
         file.write_text("root's\n")
@@ -98,7 +98,7 @@ async def test_a_workload_neither_reads_nor_writes_what_is_roots(rig: Rig, share
     assert stdout.split()[1:] == ["allocations", "1"], "of the node's directory there is only the way to its own"
 
 
-async def test_two_workloads_are_strangers_even_where_a_namespace_would_fail(rig: Rig) -> None:
+async def test_uids_separate_workloads_even_without_the_other_namespaces(rig: Rig) -> None:
     first, second = await sleeps(rig, "u/first.0"), await sleeps(rig, "u/second.0")
     user = user_of(first)
     assert refused(user, "/bin/kill", "-9", str(second.pid))
@@ -109,7 +109,7 @@ async def test_two_workloads_are_strangers_even_where_a_namespace_would_fail(rig
     assert owner_of(second) == (user_of(second), 0o700)
 
 
-async def test_a_workload_works_in_a_directory_of_its_own_below_a_closed_one(rig: Rig) -> None:
+async def test_working_directory_is_usable_below_a_private_directory(rig: Rig) -> None:
     rig.directory.chmod(0o700)
     script = """pwd; echo "$HOME $TMPDIR"; echo one > file; mkdir -p deep/er; cp file $TMPDIR/copy; cat "$PWD/tmp/copy"
         echo two > /dev/stderr; echo three >> /dev/stdout; ln -s /etc/passwd ../stdout 2>/dev/null || echo fixed"""
@@ -122,9 +122,7 @@ async def test_a_workload_works_in_a_directory_of_its_own_below_a_closed_one(rig
     await until(lambda: not Path(record.output).exists(), "all of it is removed")
 
 
-async def test_an_adopted_workload_keeps_its_user_and_nobody_else_gets_it(
-    make_rig: Callable[..., Rig], shared: Path
-) -> None:
+async def test_adopted_workload_keeps_its_uid_exclusively(make_rig: Callable[..., Rig], shared: Path) -> None:
     rig, other = make_rig(), make_rig()
     await rig.connect()
     keep = await rig.client.start(
@@ -161,30 +159,32 @@ def closed(shared: Path) -> Path:
     return directory / "program"
 
 
-async def test_a_program_that_only_root_may_reach_fails_with_what_to_do(rig: Rig, closed: Path) -> None:
+async def test_root_only_executable_fails_with_a_hint(rig: Rig, closed: Path) -> None:
     inside = rig.directory / "program"
     await asyncio.to_thread(shutil.copy, closed, inside)
     for number, (program, why) in enumerate(((closed, "Permission denied"), (inside, "No such file or directory"))):
         record = await rig.client.start(assignment(f"u/w.{number}", str(program)))
         assert record.exit is not None
         assert record.exit.detail.startswith(
-            f"executing '{program}': {why}; a workload is root inside, but an unprivileged"
+            f"executing '{program}': {why}; a workload is root in its sandbox, but an unprivileged"
         )
-        assert "must be open to everybody" in record.exit.detail
+        assert "must be accessible to all users" in record.exit.detail
     absent = await rig.client.start(assignment("u/absent.0", "/no/such"))
     assert absent.exit is not None
     assert absent.exit.detail == "executing '/no/such': No such file or directory"
 
 
-@pytest.mark.parametrize(("numbers", "why"), [("off", "turned off by configuration"), ("8192:9", "8192:9 holds no")])
-async def test_without_one_a_workload_runs_as_before_and_the_level_says_so(
+@pytest.mark.parametrize(
+    ("numbers", "why"), [("off", "turned off by configuration"), ("8192:9", "8192:9 must contain")]
+)
+async def test_workloads_run_degraded_without_a_user_namespace(
     make_rig: Callable[..., Rig], closed: Path, numbers: str, why: str
 ) -> None:
     rig = make_rig("auto", numbers)
     await rig.connect()
     assert rig.client.hello.isolation == "degraded"
     assert rig.client.hello.isolation_why.startswith(f"no user namespace ({why}")
-    assert rig.client.hello.isolation_why.endswith("): workloads are user 0 on this machine's files")
+    assert rig.client.hello.isolation_why.endswith("): workloads access host files as UID 0")
     said = await output_of(
         rig,
         "u/w.0",
@@ -198,7 +198,7 @@ async def test_without_one_a_workload_runs_as_before_and_the_level_says_so(
     assert user_of(await sleeps(rig, "u/sleeps.0")) == 0
 
 
-def test_where_the_kernel_forbids_them_workloads_run_and_the_level_says_why(tmp_path: Path) -> None:
+def test_workloads_run_degraded_if_the_kernel_forbids_user_namespaces(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-S", "-s", str(ROOT / "tests/integration/forbidding_run.py"), str(tmp_path / "node")],
         env={"PATH": os.environ["PATH"], "PYTHONPATH": f"{ROOT}:{ROOT}/tests/integration/qemu"},
@@ -209,5 +209,5 @@ def test_where_the_kernel_forbids_them_workloads_run_and_the_level_says_why(tmp_
     assert done.returncode == 0, done.stderr[-3000:]
     told = json.loads(done.stdout)
     assert told["isolation"] == "degraded"
-    assert "unshare: No space left on device): workloads are user 0 on this machine's files" in told["why"]
+    assert "unshare: No space left on device): workloads access host files as UID 0" in told["why"]
     assert (told["exit"]["code"], told["inside"].split()) == (0, ["0", "works"])

@@ -94,12 +94,12 @@ async def test_a_program_that_cannot_be_executed_is_start_failed_with_the_reason
     ("text", "mode", "says"),
     [
         ("#!/bin/sh\n", 0o644, "Permission denied; the file is not executable"),
-        ("#!/no/such/shell\n", 0o755, "No such file or directory; the file is there, but not the interpreter"),
-        ("echo hello\n", 0o755, "Exec format error; it is neither a program for this machine nor a script"),
+        ("#!/no/such/shell\n", 0o755, "No such file or directory; the file exists, but its interpreter"),
+        ("echo hello\n", 0o755, "Exec format error; it is neither a binary for this architecture nor a script"),
         (None, 0o755, "Permission denied; it is a directory"),
     ],
 )
-async def test_a_program_that_is_there_but_cannot_run_fails_with_what_is_wrong_with_it(
+async def test_unrunnable_executable_fails_with_a_specific_hint(
     rig: Rig, shared: Path, text: str | None, mode: int, says: str
 ) -> None:
     program = shared / "program"
@@ -149,7 +149,7 @@ async def test_an_oom_of_a_child_ends_the_whole_workload(rig: Rig) -> None:
     assert record.exit.reason == "oom"
 
 
-async def test_cpu_time_is_held_to_the_quota_and_usage_is_told(rig: Rig) -> None:
+async def test_cpu_is_limited_to_the_quota_and_usage_is_reported(rig: Rig) -> None:
     await rig.client.start(assignment("default/burn.0", "/bin/sh", "-c", "while :; do :; done", cpu=100))
     began = time.monotonic()
     used = 0
@@ -170,7 +170,7 @@ async def test_cpu_time_is_held_to_the_quota_and_usage_is_told(rig: Rig) -> None
     assert usage.node == (cpu_ns, memory_bytes)
 
 
-async def test_a_stopped_workload_may_end_in_its_grace(rig: Rig) -> None:
+async def test_stopped_workload_can_exit_during_its_grace_period(rig: Rig) -> None:
     script = "trap 'echo bye; exit 5' TERM; echo up; while :; do sleep 0.05; done"
     record = await rig.client.start(assignment("default/kind.0", "/bin/sh", "-c", script))
     await until(lambda: "up" in output(record), "it runs")
@@ -213,7 +213,7 @@ async def test_a_plain_program_ends_at_sigterm_without_waiting(rig: Rig) -> None
     assert (ended.signal, ended.reason) == (15, "stopped")
 
 
-async def test_what_the_main_process_leaves_behind_is_killed_with_it(rig: Rig) -> None:
+async def test_leftover_processes_are_killed_when_the_main_process_exits(rig: Rig) -> None:
     script = "setsid sleep 1000 & setsid sleep 1000 & echo ready; sleep 0.2; exit 4"
     record = await rig.client.start(assignment("default/mess.0", "/bin/sh", "-c", script))
     await until(lambda: "ready" in output(record), "it runs")
@@ -357,13 +357,13 @@ async def test_a_second_sandboxer_of_a_node_is_refused_before_it_takes_the_workl
     rig: Rig, tmp_path: Path
 ) -> None:
     record = await rig.client.start(assignment("default/w.0", "sleep", "60"))
-    with pytest.raises(SandboxerUnavailable, match="another sandboxer, of another directory"):
+    with pytest.raises(SandboxerUnavailable, match="a sandboxer with another data directory"):
         await SandboxClient.connect(tmp_path / "second", start_if_absent=True, options=rig.options)
     assert alive(record.pid)
     assert (await rig.client.start(assignment("default/x.0", "sleep", "60"))).state == "running"
 
 
-async def test_garbage_closes_the_connection_and_hurts_nobody_else(rig: Rig) -> None:
+async def test_malformed_message_closes_only_that_connection(rig: Rig) -> None:
     import socket
 
     for data in (
@@ -382,7 +382,7 @@ async def test_garbage_closes_the_connection_and_hurts_nobody_else(rig: Rig) -> 
     assert await rig.client.list() == []
 
 
-async def test_output_is_bounded_on_disk_and_offsets_stay(rig: Rig) -> None:
+async def test_output_is_bounded_on_disk_and_offsets_stay_valid(rig: Rig) -> None:
     from agents.sandboxer.output import read_window
 
     script = "i=0; while [ $i -lt 300 ]; do head -c 16384 /dev/zero | tr '\\0' x; i=$((i+1)); done; echo; echo last"

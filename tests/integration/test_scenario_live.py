@@ -1,4 +1,4 @@
-"""A scenario against three real replicas with the real proxy between them; cancelled, it heals."""
+"""Run a scenario against three real replicas behind the chaos proxy, and check that cancelling it heals the faults."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ async def test_a_partitioned_leader_loses_nothing_and_a_cancelled_run_heals(clus
     assert result.metrics["elections"] >= 1
     assert {finding.name for finding in result.invariants if finding.ok is False} == set()
     story = "\n".join(sentence.text for sentence in explain_directory(cluster.trace))
-    assert "not one byte had crossed" in story
-    assert re.search(r"While it was cut off, n\d was asked for \d+ writes? and acknowledged none of them", story)
+    assert "no bytes had crossed" in story
+    assert re.search(r"While it was cut off, n\d received \d+ writes? and acknowledged none of them", story)
 
     running = asyncio.create_task(run_scenario(parse_scenario(SHORT, "short.toml"), cluster))
     client = ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token)

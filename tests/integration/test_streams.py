@@ -1,4 +1,4 @@
-"""Streams of clients over real sockets: many calls in flight, and every way to misuse one."""
+"""Client streams over real sockets: concurrent requests, limits and protocol violations."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def opened(place: Bed) -> AsyncIterator[Stream]:
             await stream.close()
 
 
-async def test_answers_come_as_they_are_ready_and_more_calls_than_credits_wait() -> None:
+async def test_responses_arrive_out_of_order_and_requests_wait_for_credits() -> None:
     async with bed() as place, opened(place) as stream:
         place.gates = {f"slow{i}": asyncio.Event() for i in range(4)}
         slow = [asyncio.ensure_future(stream.call("GET", f"/v1/nodes/slow{i}")) for i in range(4)]
@@ -121,21 +121,21 @@ async def test_answers_come_as_they_are_ready_and_more_calls_than_credits_wait()
         assert [(await each).status for each in slow] == [200] * 4
 
 
-async def test_an_address_with_a_route_is_dialled_there() -> None:
+async def test_routed_address_is_dialed_at_its_route() -> None:
     async with bed() as place, AiohttpNetwork({"n1.example:7100": place.listening.address}).client() as client:
         stream = await open_stream(client, "n1.example:7100", TOKEN)
         assert (await stream.call("GET", "/v1/nodes/a")).status == 200
         await stream.close()
 
 
-async def test_methods_that_a_client_made_up_are_counted_as_one() -> None:
+async def test_unknown_http_methods_share_one_metric_label() -> None:
     async with bed() as place, opened(place) as stream:
         calls = [stream.call(method, "/v1/nodes/a") for method in ("GET", "GIVE", "TAKE")]
         assert [each.status for each in await asyncio.gather(*calls)] == [200, 405, 405]
     assert place.counted == {"GET", ""}, "a replica would keep a row of metrics for each"
 
 
-async def test_a_cancelled_call_is_forgotten_and_its_credit_comes_back() -> None:
+async def test_cancelled_request_returns_its_credit() -> None:
     async with bed() as place, opened(place) as stream:
         place.gates = {"slow": asyncio.Event()}
         calls = [asyncio.ensure_future(stream.call("GET", "/v1/nodes/slow")) for _ in range(4)]
@@ -199,7 +199,7 @@ async def test_a_text_message_ends_the_stream() -> None:
         assert (await ws.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
 
 
-async def test_a_client_that_does_not_read_is_cut() -> None:
+async def test_client_that_stops_reading_is_disconnected() -> None:
     async with bed() as place:
         ws = await place.raw()
         transport = ws._response.connection.transport  # type: ignore[union-attr]
@@ -208,7 +208,7 @@ async def test_a_client_that_does_not_read_is_cut() -> None:
         await until(lambda: not place.streams._open, "the client was cut")
 
 
-async def test_a_fast_client_is_slowed_down_to_its_pace() -> None:
+async def test_fast_client_is_rate_limited() -> None:
     async with bed(StreamLimits(calls_max=50, calls_per_s_max=200)) as place, opened(place) as stream:
         clock = asyncio.get_running_loop().time
         began = clock()
@@ -216,7 +216,7 @@ async def test_a_fast_client_is_slowed_down_to_its_pace() -> None:
         assert clock() - began > 0.3, "150 calls at 200 a second"
 
 
-async def test_an_idle_stream_is_closed_and_the_client_hears_of_it() -> None:
+async def test_idle_stream_is_closed_and_the_client_notices() -> None:
     async with bed(StreamLimits(idle_s=0.05)) as place, opened(place) as stream:
         await until(lambda: stream.ended, "the stream ended")
         assert not place.streams._open
@@ -239,7 +239,7 @@ async def test_a_token_is_needed_and_streams_are_bounded() -> None:
             await ws.close()
 
 
-async def test_a_new_leader_is_told_without_being_asked() -> None:
+async def test_leader_change_is_pushed_to_the_client() -> None:
     async with bed() as place, opened(place) as stream:
         assert (stream.node, stream.leader) == ("n1", "n1")
         place.leader = "n3"
@@ -259,7 +259,7 @@ async def test_calls_that_overlap_share_a_stream_and_outlive_its_connection() ->
         assert [(await each)["name"] for each in calls] == ["slow"] * 3
 
 
-async def test_what_was_sent_when_the_connection_broke_is_unknown() -> None:
+async def test_in_flight_request_has_unknown_outcome_after_a_disconnect() -> None:
     async with bed() as place, opened(place) as stream:
         place.gates = {"slow": asyncio.Event()}
         call = asyncio.ensure_future(stream.call("GET", "/v1/nodes/slow"))
@@ -269,7 +269,7 @@ async def test_what_was_sent_when_the_connection_broke_is_unknown() -> None:
             await call
 
 
-def test_frames_of_answers_are_read_back() -> None:
+def test_response_frames_round_trip() -> None:
     frame = decode_answers(encode_answers("n1", [(7, 200, b"yes"), (8, 404, b"")]))
     assert (frame.leader, [(each.id, each.status, each.body) for each in frame.answers]) == (
         "n1",

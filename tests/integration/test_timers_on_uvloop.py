@@ -1,7 +1,4 @@
-"""Timers on uvloop, the loop that replicas run on: it counts whole milliseconds, so some would ring before their time.
-
-Whoever waits for a moment then waits again, for nothing, and again: a processor that is kept busy at rest.
-"""
+"""uvloop rounds timers to milliseconds. A timer that fires early must not make an idle process spin."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from raft.alarm import Alarm
 from tests.support.driver_cluster import DriverCluster
 
 
-def test_a_wait_for_a_moment_is_one_wait() -> None:
+def test_waiting_for_a_deadline_takes_one_wait() -> None:
     async def main() -> int:
         bell, waits = Bell(), 0
         for part in range(20):
@@ -28,7 +25,7 @@ def test_a_wait_for_a_moment_is_one_wait() -> None:
     assert uvloop.run(main()) <= 25
 
 
-def test_replicas_at_rest_are_not_rung_before_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_replicas_are_not_woken_early(monkeypatch: pytest.MonkeyPatch) -> None:
     rung, early = Alarm._rings, []
 
     def noted(alarm: Alarm) -> None:

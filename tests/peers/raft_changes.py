@@ -1,7 +1,4 @@
-"""Changes of configurations in the words of the peers' cases, made by our functions.
-
-Owns: their lists of changes as our target configurations, and ours in their words.  Must not know: what a case expects.
-"""
+"""Changes of configurations in the words of the peers' cases, made by our functions."""
 
 from __future__ import annotations
 
@@ -26,10 +23,10 @@ NOBODY = Configuration("c" * 32, 1, {})
 THEIR_WORDS = {
     "the configuration is already joint": "config is already joint",
     "the configuration is not joint": "can't leave a non-joint config",
-    "a joint configuration is left before the next change": "can't apply simple config change in joint config",
-    "a cluster without voters has nobody to agree to a change": "can't make a zero-voter config joint",
-    "a cluster without voters decides nothing": "removed all voters",
-    "several voters differ: that takes a joint step": "more than one voter changed without entering joint config",
+    "the joint configuration must end before the next change": "can't apply simple config change in joint config",
+    "cannot change a configuration that has no voters": "can't make a zero-voter config joint",
+    "a configuration needs at least one voter": "removed all voters",
+    "changing several voters needs a joint configuration": "more than one voter changed without entering joint config",
 }
 
 

@@ -1,7 +1,5 @@
 """Judging the interaction cases: what was told of each replica after a command, against what a case expects.
 
-Owns: which fields are compared, and why our state may be another one.  Must not know: how commands are carried out.
-
 A difference is on purpose only if the replicas themselves show its cause; whatever else differs is a failure.
 """
 

@@ -1,8 +1,5 @@
 """One replica of the interaction cases: the production core, and what their node would have said of it so far.
 
-Owns: their clock of ticks on ours, their `Ready` as a batch of our effects, what was told of the replica.
-Must not know: commands, or what a case expects.
-
 Their node decides in steps and hands everything over in a `Ready`: what to write, to send and to apply.  So do our
 effects: they wait here until `process_ready`.  What a case knows of a node is what was printed last, which may be
 older than what is so now; therefore `told` changes only when their node would print something.
@@ -78,7 +75,7 @@ Post = Callable[[str, str, Mail], None]
 
 
 class _LongestTimeout:
-    """Their time-outs are counted in ticks, by `Node.tick`; ours never comes first."""
+    """Their timeouts are counted in ticks, by `Node.tick`; ours never comes first."""
 
     def below(self, bound: int) -> int:
         return bound - 1
@@ -126,7 +123,7 @@ class Node:
             election_timeout_ns_max=T,
             heartbeat_ns=BEAT,
             max_inflight_messages=int(options.get("inflight", 256)),
-            keep_tail_entries=0,
+            snapshot_catchup_entries=0,
             snapshot_log_bytes=0,
             digest_every=1 << 60,
         )
@@ -277,7 +274,7 @@ class Node:
     def tick(self) -> None:
         """One of their ticks: a heartbeat of a leader, a third of an election timeout for the others.
 
-        Theirs looks for its majority at the end of a whole timeout, and only with check-quorum.  What waits for
+        Theirs looks for its majority at the end of a whole timeout, and only with check-quorum.  A write pending until
         `process_ready` is no sign of a slow disk.
         """
         leads = self.core.role is Role.LEADER

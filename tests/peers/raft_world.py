@@ -1,7 +1,5 @@
 """The interaction cases: several replicas, the messages between them in one row, and commands that move them.
 
-Owns: what each of their commands means for our cores.  Must not know: what a case expects.
-
 Nothing moves but by a command.  `process-ready` lets a replica write, send and apply what it has decided on,
 `deliver-msgs` brings it what is in the row for it, `stabilize` repeats both until nothing is left.
 """

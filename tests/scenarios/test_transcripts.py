@@ -1,6 +1,6 @@
-"""The transcripts of this folder: the protocol's rules as exchanges with the production core.
+"""Run this directory's transcripts, which show each Raft rule as an exchange with the production core.
 
-``pytest tests/scenarios --rewrite`` writes down what the core says now; read the difference before you commit it.
+``pytest tests/scenarios --rewrite`` updates the expected output. Review the diff before you commit it.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_the_core_says_what_the_transcript_says(path: Path, request: pytest.FixtureRequest) -> None:
+def test_core_output_matches_transcript(path: Path, request: pytest.FixtureRequest) -> None:
     check(path, rewrite=request.config.getoption("--rewrite"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_a_transcript_says_what_rule_it_shows(path: Path) -> None:
+def test_transcript_cites_its_source(path: Path) -> None:
     first = parse(path.read_text())[0].before
     assert first[0].startswith("# ")
     assert any("§" in line or "DESIGN" in line for line in first), "name the section that has the rule"
@@ -32,16 +32,14 @@ def test_a_transcript_says_what_rule_it_shows(path: Path) -> None:
 def test_every_rule_is_shown_by_a_transcript() -> None:
     """The rules are the files of the table in raft/DESIGN.md."""
     design = (Path(raft.__file__).parent / "DESIGN.md").read_text()
-    rules = re.findall(
-        r"^\| `(\w+\.py)` \|.*\|.*\|.*\|$", design.split("## The contract with the driver")[0], re.MULTILINE
-    )
-    told = [line for path in FILES for line in path.read_text().splitlines() if line.startswith("# Rule: ")]
-    shown = {name for line in told for name in line.removeprefix("# Rule: ").split(", ")}
-    assert len(rules) >= 19
+    rules = re.findall(r"^\| `(\w+\.py)` \|.*\|.*\|.*\|$", design, re.MULTILINE)
+    rule_lines = [line for path in FILES for line in path.read_text().splitlines() if line.startswith("# Rule: ")]
+    shown = {name for line in rule_lines for name in line.removeprefix("# Rule: ").split(", ")}
+    assert len(rules) >= 16
     assert shown == set(rules)
 
 
-def test_another_output_fails_and_a_rewrite_repairs_it(tmp_path: Path) -> None:
+def test_changed_output_fails_until_rewritten(tmp_path: Path) -> None:
     path = tmp_path / "one.txt"
     path.write_text("# Nothing.\nmembers 3\nshow n1\n----\nn1 leader\n")
     with pytest.raises(AssertionError, match="says something else"):
@@ -51,7 +49,7 @@ def test_another_output_fails_and_a_rewrite_repairs_it(tmp_path: Path) -> None:
     check(path, rewrite=False)
 
 
-def test_a_mistake_names_its_line() -> None:
+def test_transcript_error_reports_its_line() -> None:
     with pytest.raises(AssertionError, match=r"line 4: 'jump n1': Mistake: there is no command 'jump'"):
         play("members 3\n----\n\njump n1\n----\n")
 

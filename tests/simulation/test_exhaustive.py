@@ -1,6 +1,6 @@
-"""Every state of three cores within small bounds; the reductions behind it; and that it finds bugs.
+"""The model checker: the invariants hold, its reductions are sound, and it catches mutations.
 
-More than a million states: ``skerry sim exhaustive``.
+For a scope with more than a million states, run ``skerry sim exhaustive``.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def _is_not_weak(report: Report, least: dict[str, int]) -> None:
     assert {fact: report.reached[fact] for fact in least if report.reached[fact] < least[fact]} == {}
 
 
-def test_the_first_levels_without_bounds_on_what_happens() -> None:
+def test_first_levels_of_the_open_scope_hold_invariants() -> None:
     report = explore("open", SCOPES["open"], 60_000)
     _is_sound(report)
     assert not report.complete
@@ -119,7 +119,7 @@ FOUND: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, str, int]] = {
 
 
 @pytest.mark.parametrize("broken", FOUND, ids=lambda broken: broken.__name__)
-def test_a_deliberate_bug_is_found_by_the_shortest_way(
+def test_mutation_is_caught_with_a_shortest_path(
     broken: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scope, invariant, events = FOUND[broken]
@@ -128,7 +128,7 @@ def test_a_deliberate_bug_is_found_by_the_shortest_way(
     assert (report.violated, len(report.path)) == (invariant, events), report
 
 
-def test_the_way_to_a_violation_is_told_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counterexample_is_readable(monkeypatch: pytest.MonkeyPatch) -> None:
     raft_breaks.acknowledgement_before_the_write(monkeypatch)
     report = explore("candidacy", SCOPES["candidacy"], 200_000)
     assert report.path == [
@@ -136,7 +136,7 @@ def test_the_way_to_a_violation_is_told_in_words(monkeypatch: pytest.MonkeyPatch
         "deliver n1->n2 pre-vote request, term 2, log ends 1@1",
         "deliver n2->n1 pre-vote granted, term 2",
     ]
-    assert report.why == "its vote of term 2 leaves before it is on disk"
+    assert report.why == "its vote in term 2 is sent before it is on disk"
 
 
 WALKS = Scope(
@@ -154,7 +154,7 @@ WALKS = Scope(
 # -- the reductions are sound --------------------------------------------------------------------
 
 
-def test_a_state_and_the_same_with_other_names_are_one() -> None:
+def test_symmetric_states_share_a_key() -> None:
     table = Table(SCOPES["candidacy"])
     (one, two, three), spent = table.first
     after = [
@@ -164,7 +164,7 @@ def test_a_state_and_the_same_with_other_names_are_one() -> None:
     assert len(set(after)) == 1
 
 
-def test_a_state_read_back_from_its_number_is_the_same_state() -> None:
+def test_state_round_trips_through_its_key() -> None:
     table = Table(WALKS)
     ring, _ = table.first
     random = Random(3)
@@ -188,7 +188,7 @@ def test_a_copy_of_a_core_is_independent_and_equal() -> None:
     assert mirrored(mirrored(copy.frozen())) == copy.frozen()
 
 
-def test_a_field_that_is_new_in_a_rule_makes_another_state() -> None:
+def test_new_core_field_changes_the_fingerprint() -> None:
     core = Core(CONFIG, Recovered(HardState(1, None), (FIRST,)), LongestDice(), 0)
     rest(core, CONFIG)
     other = clone(core)
@@ -290,7 +290,7 @@ class Real:
 _NAMES = tuple(STORES)
 
 
-def test_a_walk_through_numbered_states_is_a_walk_of_three_real_cores() -> None:
+def test_random_walk_matches_three_real_cores() -> None:
     """Copying, freezing, mirroring, looking up and taking time out change nothing that a core decides."""
     reached: Counter[str] = Counter()
     search = Search("walks", WALKS)
@@ -355,7 +355,7 @@ def _agree(table: Table, ring: tuple[int, int, int], real: Real) -> None:
         assert len(view.committed) >= core.commit_index
 
 
-def test_the_shortest_way_is_a_way_of_three_real_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shortest_path_replays_on_three_real_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     """The names in a path are consistent: replayed line by line, its end shows the bug."""
     raft_breaks.commit_of_an_earlier_term(monkeypatch)
     report = explore("figure-8", SCOPES["figure-8"], 200_000)
@@ -366,7 +366,7 @@ def test_the_shortest_way_is_a_way_of_three_real_cores(monkeypatch: pytest.Monke
     assert last[0].violated.invariant == "commit-own-term"
 
 
-def test_what_counts_as_time_is_put_back_after_every_event() -> None:
+def test_timers_are_reset_after_every_event() -> None:
     member = Member()
     member.timeout()
     assert member.core.next_deadline_ns() == 2 * T_NS

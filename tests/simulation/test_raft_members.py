@@ -1,7 +1,7 @@
-"""Operators change who belongs to the cluster while replicas crash, links break and disks are lost.
+"""Membership changes during crashes, partitions and disk losses.
 
-The schedules of `test_raft_schedules` with changes between: every invariant is checked in every step, and in the end
-everybody is a voter again.  Repeat one with ``SKERRY_SEED=123 python -m pytest tests/simulation/test_raft_members.py``.
+These are the random fault schedules with changes added. Every invariant is checked at every step, and all replicas must
+end up as voters. Set ``SKERRY_SEED=123`` to repeat one schedule.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ AT_LEAST = {
     "change asked for: PromoteMember": 15,
     "change done": 50,
     "change refused: last-voter": 5,
-    "removed replica began anew": 25,
+    "removed replica restarted empty": 25,
     "leader cut off right after it changed the configuration": 50,
 }
 
@@ -47,7 +47,7 @@ class Operated(World):
         if not leaders:
             return
         leader = max(leaders, key=lambda node: node.core.term)
-        self._begin_anew_where_removed(leader)
+        self._restart_removed_replicas(leader)
         if self.chaotic and self.random.random() < 0.4 and not self._missing():
             self._ask(leader, RemoveMember(self.random.choice(self.names)))
         elif not self.chaotic or self.random.random() < 0.5:
@@ -69,7 +69,7 @@ class Operated(World):
         self.sometimes[f"change asked for: {type(change).__name__}"] += 1
         self._step(leader, ChangeMembers(self.now, self._calls, change))
 
-    def _begin_anew_where_removed(self, leader: Node) -> None:
+    def _restart_removed_replicas(self, leader: Node) -> None:
         """The process of a removed replica ends; its machine comes back with an empty disk."""
         committed, newest = leader.core.committed_configuration, leader.core.configuration
         for node in self.nodes.values():
@@ -78,7 +78,7 @@ class Operated(World):
                 continue
             if store in (*newest.outgoing.values(), *members(newest).values()):
                 continue
-            self.sometimes["removed replica began anew"] += 1
+            self.sometimes["removed replica restarted empty"] += 1
             self._crash(node)
             node.lost = True
             node.disk = ForgettingDisk(self.random, torn=node.disk.torn)
@@ -100,7 +100,7 @@ class Operated(World):
         super()._carry_out(node, effect, end_before)
 
 
-def test_changes_of_members_break_no_invariant_whatever_fails_meanwhile() -> None:
+def test_membership_changes_under_faults_break_no_invariant() -> None:
     sometimes: Counter[str] = Counter()
     for seed in [int(_ONE)] if _ONE else range(SEEDS):
         try:

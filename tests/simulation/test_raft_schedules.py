@@ -1,6 +1,6 @@
-"""250 seeded schedules over the pure core and the real segment log, invariants checked in every step.
+"""250 seeded fault schedules over the core and the real log store, with invariants checked at every step.
 
-Repeat one with ``SKERRY_SEED=123 python -m pytest tests/simulation/test_raft_schedules.py``.
+Set ``SKERRY_SEED=123`` to repeat one schedule.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.raft_schedule import World
 SEEDS = int(os.environ.get("SKERRY_SEEDS", "250"))
 BREAK_SEEDS = 500
 """The rarest bug shows in one schedule of about 65; the search ends with the first."""
-BEGINS = {"piece_of_a_deposed_leader": 150}
+BEGINS = {"chunk_from_deposed_leader": 150}
 """Where a search begins that would take minutes from 0."""
 _ONE = os.environ.get("SKERRY_SEED")
 
@@ -84,7 +84,7 @@ def _run(seed: int, sometimes: Counter[str]) -> int:
 
 
 @pytest.mark.timeout(900)
-def test_no_schedule_breaks_an_invariant_and_the_campaign_is_not_weak() -> None:
+def test_schedules_hold_invariants_and_meet_coverage_targets() -> None:
     sometimes: Counter[str] = Counter()
     for seed in [int(_ONE)] if _ONE else range(SEEDS):
         _run(seed, sometimes)
@@ -107,16 +107,14 @@ def _find(seeds: Iterable[int], names: tuple[str, ...]) -> tuple[int, Violation]
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("break_it", BREAKS, ids=lambda each: each.__name__)
-def test_a_deliberate_bug_is_found(
-    break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mutation_is_caught(break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     break_it(monkeypatch)
     first = BEGINS.get(break_it.__name__, 0)
     found = _find(range(first, first + BREAK_SEEDS), BREAKS[break_it])
     assert found is not None, f"{BREAK_SEEDS} schedules did not notice: {break_it.__doc__}"
 
 
-def test_a_seed_is_the_same_run_in_every_process() -> None:
+def test_seed_is_deterministic_across_processes() -> None:
     program = "from tests.support.raft_schedule import World\nprint(*[World(seed).run() for seed in range(7, 12)])"
     runs = [
         subprocess.run(

@@ -1,6 +1,6 @@
-"""States that rot in memory are found and replaced, whoever leads and wherever the power goes meanwhile.
+"""In-memory state corruption on leaders and followers is detected and repaired, despite power cuts.
 
-Repeat one with ``SKERRY_SEED=123 python -m pytest tests/simulation/test_raft_states_compared.py``.
+Set ``SKERRY_SEED=123`` to repeat one run.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class Watched:
             self.sometimes["a snapshot of a wrong state"] += 1
 
 
-def test_a_state_that_rots_is_found_and_replaced() -> None:
+def test_corrupt_state_is_detected_and_replaced() -> None:
     sometimes: Counter[str] = Counter()
     for seed in [int(_ONE)] if _ONE else [*range(SEEDS), *FAILED_ONCE]:
         try:

@@ -1,4 +1,4 @@
-"""10,000 nodes on three replicas (A10, A11): balance, a replica killed and back, nothing lost, nothing placed twice."""
+"""Sharding 10,000 nodes over three replicas while one is killed and restarted."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_every_replica_owns_its_third_of_the_nodes(run: tuple[str, Run]) -> None
     assert all(count * 3 / NODES == pytest.approx(1, abs=0.15) for count in counts.values())
 
 
-def test_only_the_arcs_of_the_killed_replica_move_and_they_come_back(run: tuple[str, Run]) -> None:
+def test_only_the_killed_replicas_shards_move_and_they_return(run: tuple[str, Run]) -> None:
     killed, seen = run
     away = seen.moved("whole", "without")
     assert {before for before, _ in away.values()} == {killed}
@@ -92,7 +92,7 @@ def test_only_the_arcs_of_the_killed_replica_move_and_they_come_back(run: tuple[
     assert seen.owners["back"] == seen.owners["whole"]
 
 
-def test_arcs_move_at_most_once_in_ten_seconds(run: tuple[str, Run]) -> None:
+def test_shards_move_at_most_once_in_ten_seconds(run: tuple[str, Run]) -> None:
     changes = [(at, tuple(fields["owners"])) for at, kind, fields in run[1].cluster.changes if kind == "shard"]
     assert len(changes) == 3, changes
     (_, first), (away_s, second), (back_s, third) = changes
@@ -108,7 +108,7 @@ def test_no_evaluation_is_lost_and_no_attempt_is_placed_twice(run: tuple[str, Ru
     assert set(binds.values()) == {1}
 
 
-def test_every_replica_decides_and_mostly_on_its_own_arcs(run: tuple[str, Run]) -> None:
+def test_every_replica_places_mostly_on_its_own_shards(run: tuple[str, Run]) -> None:
     cluster = run[1].cluster
     by = Counter(event["by"] for event in cluster.events("place", do="bind"))
     assert sorted(by) == ["n1", "n2", "n3"]

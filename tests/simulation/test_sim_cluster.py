@@ -1,4 +1,4 @@
-"""Production replicas in virtual time: elections, acknowledged writes, crashes, lost power, partitions, lost disks."""
+"""Production replicas in the simulator: elections, crashes, power loss, partitions and disk loss."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from sim_cluster import quiet
 
 from chaos.scenario.backend import NotSent, Unanswered
 from chaos.sim.api import SimApi
@@ -22,6 +21,7 @@ from chaos.sim.swarm.profile import Profile, Transport, draw_profile
 from chaos.sim.world import World
 from scheduler.commands import VERSION
 from scheduler.errors import NotUpgraded
+from tests.support.sim_cluster import quiet
 
 NAMES = ("n1", "n2", "n3")
 LATER = ("g1", "g2", "g3")
@@ -112,7 +112,7 @@ def run(
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
-def test_three_replicas_elect_and_commit_what_any_of_them_is_asked(transport: Transport, policy: Any) -> None:
+def test_three_replicas_elect_a_leader_and_commit_writes_sent_to_any_replica(transport: Transport, policy: Any) -> None:
     async def story(bed: Bed) -> None:
         await bed.leader()
         for name in NAMES:
@@ -124,7 +124,7 @@ def test_three_replicas_elect_and_commit_what_any_of_them_is_asked(transport: Tr
 
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
-def test_a_killed_leader_is_followed_by_another_and_what_was_acknowledged_stays(transport: Transport) -> None:
+def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Transport) -> None:
     async def story(bed: Bed) -> None:
         first = await bed.leader()
         assert await bed.submit("before", first)
@@ -141,7 +141,7 @@ def test_a_killed_leader_is_followed_by_another_and_what_was_acknowledged_stays(
     run(2, story, transport)
 
 
-def test_what_a_newer_program_says_is_refused_by_the_leader_before_it_could_stop_anybody() -> None:
+def test_leader_rejects_commands_from_a_newer_version() -> None:
     newer = msgspec.msgpack.encode((VERSION + 1, [7, "a1", "cordoned", 1, "more"]))
 
     async def story(bed: Bed) -> None:
@@ -180,7 +180,7 @@ def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:
 
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
-def test_a_cut_off_leader_acknowledges_nothing_and_returns_without_a_fuss(transport: Transport) -> None:
+def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(transport: Transport) -> None:
     async def story(bed: Bed) -> None:
         lonely = await bed.leader()
         rest = tuple(name for name in NAMES if name != lonely)
@@ -199,7 +199,7 @@ def test_a_cut_off_leader_acknowledges_nothing_and_returns_without_a_fuss(transp
     run(3, story, transport)
 
 
-def test_a_leader_with_a_hung_disk_gives_way_and_follows_once_the_disk_answers() -> None:
+def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None:
     async def story(bed: Bed) -> None:
         hung = await bed.leader()
         rest = tuple(name for name in NAMES if name != hung)
@@ -214,7 +214,7 @@ def test_a_leader_with_a_hung_disk_gives_way_and_follows_once_the_disk_answers()
     run(4, story)
 
 
-def test_a_replica_whose_disk_was_exchanged_learns_everything_and_votes_again() -> None:
+def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
     async def story(bed: Bed) -> None:
         await bed.leader()
         assert await bed.submit("first", "n1")
@@ -246,7 +246,7 @@ def test_a_paused_leader_wakes_up_deposed() -> None:
     run(6, story)
 
 
-def test_both_transports_come_to_the_same_state() -> None:
+def test_both_transports_reach_the_same_state() -> None:
     async def story(bed: Bed) -> dict[str, int]:
         await bed.leader()
         for number in range(5):
@@ -272,7 +272,7 @@ def test_an_idle_cluster_costs_little() -> None:
     assert (steps(25) - steps(5)) / 20 < 400
 
 
-def test_every_member_is_replaced_by_a_new_one_under_faults_and_nothing_acknowledged_is_lost() -> None:
+def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> None:
     """Six changes of the voters, and all the while links lose packets, and whoever leads is killed and comes back."""
 
     async def story(bed: Bed) -> None:

@@ -1,4 +1,4 @@
-"""One seed is one run: in two processes with different hash seeds, and twice in one process."""
+"""A seed produces the same run in one process and across processes with different hash seeds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sim_traffic import digest_of_traffic
+
+from tests.support.sim_traffic import digest_of_traffic
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAFFIC = [f"{policy}/{transport}" for policy in ("fifo", "random", "pct") for transport in ("direct", "http")]
@@ -30,7 +31,7 @@ def elsewhere(hash_seed: str, names: list[str]) -> dict[str, dict[str, Any]]:
     return found
 
 
-def test_real_aiohttp_and_direct_messages_repeat_under_every_order_and_hash_seed() -> None:
+def test_both_transports_are_deterministic_under_every_policy_and_hash_seed() -> None:
     one, other = elsewhere("0", TRAFFIC), elsewhere("1", list(reversed(TRAFFIC)))
     assert one == other
     assert all(each["events"] > 300 for each in one.values())
@@ -38,7 +39,7 @@ def test_real_aiohttp_and_direct_messages_repeat_under_every_order_and_hash_seed
 
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
-def test_a_run_repeats_in_one_process_and_another_seed_is_another_run(transport: str) -> None:
+def test_same_seed_repeats_in_one_process_and_different_seeds_differ(transport: str) -> None:
     first = digest_of_traffic(1, "random", transport)
     assert digest_of_traffic(1, "random", transport) == first
     assert digest_of_traffic(2, "random", transport)["digest"] != first["digest"]

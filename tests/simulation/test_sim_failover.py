@@ -1,7 +1,7 @@
-"""One configuration on fast and slow networks: no election without a reason, and a quick one with a reason.
+"""One configuration on fast and slow networks: no needless elections, and fast failover.
 
-`python -m tests.bench.simulated_failovers` measures the same with many more seeds, and ten quiet minutes at every
-distance (docs/benchmarks.md).  Here it is one or two: time-outs settle within the first seconds.
+The failover benchmark (docs/benchmarks.md) measures the same with more seeds and longer runs. Short runs suffice here,
+because timeouts adapt within the first seconds.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from statistics import median
 
 import pytest
-from failovers import Trio, failovers
-from sim_cluster import quiet
 
 from raft.errors import SkerryError
 from scheduler.forwarding import PROPOSE, ProposeCall, encode_call
+from tests.support.failovers import Trio, failovers
+from tests.support.sim_cluster import quiet
 
 ELECTED_MS = 300
 ROUND_TRIPS = 3
@@ -27,7 +27,7 @@ def silence() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("round_trip_ms", "minutes"), [(1, 1), (10, 1), (100, 2)])
-def test_a_healthy_cluster_elects_once_however_far_its_replicas_are(round_trip_ms: int, minutes: int) -> None:
+def test_healthy_cluster_elects_once_at_any_latency(round_trip_ms: int, minutes: int) -> None:
     trio = Trio(round_trip_ms, seed=round_trip_ms)
     with trio.world:
         trio.start()
@@ -37,13 +37,13 @@ def test_a_healthy_cluster_elects_once_however_far_its_replicas_are(round_trip_m
 
 
 @pytest.mark.parametrize("round_trip_ms", [1, 10, 100])
-def test_a_killed_leader_is_replaced_soon_and_writes_go_on(round_trip_ms: int) -> None:
+def test_killed_leader_is_replaced_quickly_and_writes_resume(round_trip_ms: int) -> None:
     found = failovers(round_trip_ms, range(3))
     assert median([each.elected_ms for each in found]) <= ELECTED_MS + round_trip_ms
     assert median([each.acknowledged_ms for each in found]) <= ROUND_TRIPS * max(round_trip_ms, 2)
 
 
-def test_a_cluster_that_has_measured_nothing_forms_on_a_link_slower_than_its_time_out() -> None:
+def test_new_cluster_forms_when_latency_exceeds_the_initial_timeout() -> None:
     trio = Trio(400, seed=1)
     with trio.world:
         trio.start()

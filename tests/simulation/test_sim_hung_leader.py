@@ -1,4 +1,4 @@
-"""A whole cluster whose leader's disk hangs: it renews nobody's lease any more, and the others go on."""
+"""A leader with a hung disk stops renewing leases, and the other replicas take over."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sim_cluster import LEASE_MS, REPLICAS, SimCluster, quiet
-from sim_nodes import sim_run
 
 from chaos.sim.world import World
+from tests.support.sim_cluster import LEASE_MS, REPLICAS, SimCluster, quiet
+from tests.support.sim_nodes import sim_run
 
 T_MS, SYNC_MS = 150, 2
 FOREVER = sim_run("forever", 0, "obeys", "alone")
@@ -38,7 +38,7 @@ def leader_of(world: World) -> str:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_leader_whose_disk_hangs_renews_nothing_and_no_workload_notices(seed: int) -> None:
+def test_leader_with_a_hung_disk_renews_no_lease_and_workloads_keep_running(seed: int) -> None:
     with World(seed, policy="random") as world:
         cluster = SimCluster(world, nodes=3)
         cluster.submit("one", *FOREVER, on_disconnect="stop")

@@ -1,4 +1,4 @@
-"""Whole clusters go on: a leader told to stop under writes, all members restarted, a snapshot slower than the log."""
+"""Cluster liveness: graceful leader shutdown, a full restart, and catching up from a slow snapshot."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from failovers import Trio
-from sim_cluster import quiet
 
 from chaos.sim.links import MS, Impairment
 from cluster.settings import RaftSection
 from scheduler.commands import RegisterNode
 from scheduler.model import Capacity
+from tests.support.failovers import Trio
+from tests.support.sim_cluster import quiet
 
 GAP_MS = 100
 
@@ -32,7 +32,7 @@ def _nodes(random: Random) -> Callable[[], RegisterNode]:
     return one
 
 
-def test_writes_hardly_pause_when_the_leader_is_told_to_stop() -> None:
+def test_writes_barely_pause_during_graceful_leader_shutdown() -> None:
     trio = Trio(1, seed=7)
     with trio.world:
         trio.start()
@@ -45,7 +45,7 @@ def test_writes_hardly_pause_when_the_leader_is_told_to_stop() -> None:
         assert max(later - earlier for earlier, later in pairwise(trio.acknowledged)) <= GAP_MS * MS
 
 
-def test_all_members_killed_at_once_come_back_with_everything_that_was_acknowledged() -> None:
+def test_killing_all_members_loses_no_acknowledged_write() -> None:
     trio = Trio(1, seed=8)
     with trio.world:
         trio.start()
@@ -61,7 +61,7 @@ def test_all_members_killed_at_once_come_back_with_everything_that_was_acknowled
 
 
 def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
-    trio = Trio(1, seed=9, raft=RaftSection(snapshot_entries=16, keep_tail_entries=0, snapshot_chunk_bytes=4096))
+    trio = Trio(1, seed=9, raft=RaftSection(snapshot_entries=16, snapshot_catchup_entries=0, snapshot_chunk_bytes=4096))
     with trio.world:
         trio.start()
         trio.world.run_for(2)

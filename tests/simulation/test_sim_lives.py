@@ -1,4 +1,4 @@
-"""Lives of simulated processes: what a crash, a pause, an exit and a power loss leave running, which is nothing."""
+"""Simulated processes run no code after a crash, exit or power loss, and none during a pause."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import sys
 from typing import Any
 
 import pytest
-from sim_pair import PORT, MessagePair
 
 from chaos.sim.host import Process, ProcessHost
 from chaos.sim.world import World
+from tests.support.sim_pair import PORT, MessagePair
 
 
 async def forever() -> None:
     await asyncio.get_running_loop().create_future()
 
 
-def test_a_process_that_dies_in_the_middle_of_a_step_does_nothing_after_it() -> None:
+def test_process_killed_mid_step_has_no_further_effect() -> None:
     heard: list[str] = []
     crashed: list[Process] = []
 
@@ -32,7 +32,7 @@ def test_a_process_that_dies_in_the_middle_of_a_step_does_nothing_after_it() -> 
         loop.call_soon_threadsafe(heard.append, "threadsafe")
         loop.call_later(1, heard.append, "later")
         loop.run_in_executor(None, heard.append, "executor")
-        with pytest.raises(OSError, match="the power went"):
+        with pytest.raises(OSError, match="the disk lost power"):
             disk.open("file", create=True)
         try:
             await asyncio.sleep(0)
@@ -48,7 +48,7 @@ def test_a_process_that_dies_in_the_middle_of_a_step_does_nothing_after_it() -> 
 
 
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
-def test_no_finally_no_except_and_no_context_manager_runs_by_a_crash(policy: Any) -> None:
+def test_crash_runs_no_finally_except_or_context_manager(policy: Any) -> None:
     ran: list[str] = []
 
     class Guard:
@@ -81,7 +81,7 @@ def test_no_finally_no_except_and_no_context_manager_runs_by_a_crash(policy: Any
         assert ran == []
 
 
-def test_what_main_leaves_running_ends_with_it() -> None:
+def test_background_tasks_end_when_main_returns() -> None:
     ticks: list[int] = []
 
     async def main(host: ProcessHost) -> str:
@@ -103,7 +103,7 @@ def test_what_main_leaves_running_ends_with_it() -> None:
         assert len(ticks) == 3
 
 
-def test_an_exit_code_and_a_failure_are_kept() -> None:
+def test_exit_code_and_exception_are_recorded() -> None:
     async def leaves(host: ProcessHost) -> None:
         sys.exit(3)
 
@@ -118,7 +118,7 @@ def test_an_exit_code_and_a_failure_are_kept() -> None:
         assert isinstance(other.exited.exception(), ValueError)
 
 
-def test_a_paused_machine_does_what_was_due_in_its_order_when_it_goes_on() -> None:
+def test_paused_machine_runs_due_callbacks_in_order_on_resume() -> None:
     done: list[tuple[int, int]] = []
 
     async def main(host: ProcessHost) -> None:
@@ -142,7 +142,7 @@ def test_a_paused_machine_does_what_was_due_in_its_order_when_it_goes_on() -> No
         assert {second for n, second in done if 2 <= n <= 6} == {7}
 
 
-def test_a_process_started_on_a_paused_machine_begins_when_it_goes_on() -> None:
+def test_process_spawned_on_a_paused_machine_starts_on_resume() -> None:
     began: list[int] = []
 
     async def main(host: ProcessHost) -> None:
@@ -159,7 +159,7 @@ def test_a_process_started_on_a_paused_machine_begins_when_it_goes_on() -> None:
         assert began == [10**9]
 
 
-def test_a_crash_of_a_paused_process_drops_what_was_held_back() -> None:
+def test_crash_of_a_paused_process_drops_its_deferred_callbacks() -> None:
     ran: list[str] = []
 
     async def main(host: ProcessHost) -> None:
@@ -179,7 +179,7 @@ def test_a_crash_of_a_paused_process_drops_what_was_held_back() -> None:
         assert ran == []
 
 
-def test_a_power_loss_ends_everything_on_the_machine_and_names_a_new_boot() -> None:
+def test_power_loss_kills_all_processes_and_changes_the_boot_id() -> None:
     with World(8) as world:
         pair = MessagePair(world)
         pair.start()
@@ -196,7 +196,7 @@ def test_a_power_loss_ends_everything_on_the_machine_and_names_a_new_boot() -> N
         assert PORT not in pair.host_b.listeners
 
 
-def test_objects_of_a_dead_life_say_nothing_when_they_are_dropped() -> None:
+def test_objects_of_a_dead_process_are_freed_silently() -> None:
     dropped: list[str] = []
 
     class Noisy:
@@ -217,7 +217,7 @@ def test_objects_of_a_dead_life_say_nothing_when_they_are_dropped() -> None:
         assert dropped == []
 
 
-def test_a_callback_that_fails_is_kept_and_the_world_goes_on_but_not_with_a_broken_harness() -> None:
+def test_callback_error_is_recorded_but_harness_error_stops_the_run() -> None:
     async def main(host: ProcessHost) -> None:
         asyncio.get_running_loop().call_soon(lambda: 1 // 0)
         await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""A whole cluster moves a service for a GPU request, and every checker agrees."""
+"""A simulated cluster moves a service to satisfy a GPU request, and all checkers pass."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from chaos.trace.reader import read_trace
 from chaos.trace.story.work import moves
 
 
-def test_a_service_is_stopped_and_then_both_run_where_room_was_kept(tmp_path: Path) -> None:
+def test_service_is_moved_and_both_jobs_run_on_reserved_capacity(tmp_path: Path) -> None:
     plan = next(plan for seed in range(200) if CRAMPED in job_names((plan := draw_plan(seed, "direct")).load))
     load = tuple(call for call in plan.load if call.target in (MOVABLE, CRAMPED))
     with runner(out=tmp_path) as run:
-        result = run(replace(plan, faults=(), load=load, burial=None), False)
+        result = run(replace(plan, faults=(), load=load, node_loss=None), False)
     assert not result.failures
     trace = read_trace(tmp_path)
     move = trace.kind("preempt")[0]
@@ -27,4 +27,4 @@ def test_a_service_is_stopped_and_then_both_run_where_room_was_kept(tmp_path: Pa
     assert runs[:2] == [("start", small, source), ("exit", small, source)]
     assert set(runs[2:4]) == {("start", small, target), ("start", large, source)}
     (told,) = moves(trace)
-    assert f"{small} was told to move from {source} to {target}" in str(told)
+    assert f"{small} was moved from {source} to {target}" in str(told)

@@ -1,4 +1,4 @@
-"""The simulated network behaves as TCP does under cuts, loss, crashes, power losses and pauses, for both kinds."""
+"""Stream and message connections behave like TCP under cuts, loss, crashes, power loss and pauses."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from sim_pair import KINDS, MS, PORT, Pair
 
 from chaos.sim.host import ProcessHost
 from chaos.sim.links import CUT, Impairment
 from chaos.sim.messages import dial
 from chaos.sim.world import World
+from tests.support.sim_pair import KINDS, MS, PORT, Pair
 
 LATENCY_MS = 1.0
 """More than any one way takes without faults."""
@@ -56,7 +56,7 @@ def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: ty
 
 
 @pytest.mark.parametrize(("healed_ms", "arrives_ms"), [(100, 200), (250, 600), (601, 1400)])
-def test_what_a_cut_loses_in_flight_comes_with_the_first_retransmission_after_the_heal(
+def test_segments_lost_in_a_cut_arrive_with_the_first_retransmission_after_healing(
     kind: type[Pair], healed_ms: int, arrives_ms: int
 ) -> None:
     with World(1) as world:
@@ -79,7 +79,7 @@ def test_what_a_cut_loses_in_flight_comes_with_the_first_retransmission_after_th
 
 
 @pytest.mark.parametrize(("lingers", "arrives"), [(1, [1]), (0, [])])
-def test_what_a_cut_held_up_arrives_after_an_abort_only_if_the_connection_lingers(
+def test_data_blocked_by_a_cut_survives_an_abort_only_with_linger(
     kind: type[Pair], lingers: int, arrives: list[int]
 ) -> None:
     with World(1) as world:
@@ -109,7 +109,7 @@ def test_a_one_way_cut_leaves_the_other_way_open(kind: type[Pair]) -> None:
         assert pair.b.numbers == [1]
 
 
-def test_a_cut_route_silences_both_ways_of_what_one_side_dialled_and_nothing_else(kind: type[Pair]) -> None:
+def test_cut_route_blocks_both_directions_of_only_that_clients_connections(kind: type[Pair]) -> None:
     with World(3) as world:
         ours, theirs = kind(world), kind(world)
         theirs.hosts = {"a": world.hosts["b"], "b": world.hosts["a"]}
@@ -133,7 +133,7 @@ async def _reversed(pair: Pair, host: ProcessHost) -> None:
         await pair._talk(pair.a, await dial(pair.world.network, "a", PORT))  # type: ignore[attr-defined]
 
 
-def test_a_killed_process_has_its_connection_closed_after_what_it_had_written(kind: type[Pair]) -> None:
+def test_killed_process_delivers_written_data_and_then_eof(kind: type[Pair]) -> None:
     with World(4) as world:
         pair = kind(world)
         pair.start()
@@ -145,7 +145,7 @@ def test_a_killed_process_has_its_connection_closed_after_what_it_had_written(ki
         assert pair.a.end == "eof"
 
 
-def test_a_process_killed_with_something_unread_resets(kind: type[Pair]) -> None:
+def test_process_killed_with_unread_data_sends_a_reset(kind: type[Pair]) -> None:
     with World(4) as world:
         pair = kind(world)
         pair.b.reads.clear()
@@ -161,7 +161,7 @@ def test_a_process_killed_with_something_unread_resets(kind: type[Pair]) -> None
         assert pair.a.end == "ConnectionResetError"
 
 
-def test_what_is_sent_to_a_dead_process_is_answered_with_a_reset(kind: type[Pair]) -> None:
+def test_data_sent_to_a_dead_process_triggers_a_reset(kind: type[Pair]) -> None:
     with World(5) as world:
         pair = kind(world)
         pair.start()
@@ -189,7 +189,7 @@ def test_a_machine_without_power_is_silent_and_resets_when_it_is_back(kind: type
         assert pair.a.end == "ConnectionResetError"
 
 
-def test_a_silent_connection_breaks_when_nothing_was_ever_acknowledged(kind: type[Pair]) -> None:
+def test_connection_breaks_when_retransmission_gives_up(kind: type[Pair]) -> None:
     with World(7) as world:
         pair = kind(world)
         pair.start()
@@ -212,7 +212,7 @@ def test_the_network_can_reset_connections(kind: type[Pair]) -> None:
         assert pair.a.end == pair.b.end == "ConnectionResetError"
 
 
-def test_a_paused_machine_takes_what_arrived_when_it_goes_on_in_order(kind: type[Pair]) -> None:
+def test_paused_machine_receives_queued_data_in_order_on_resume(kind: type[Pair]) -> None:
     with World(9, policy="random") as world:
         pair = kind(world)
         pair.start()
@@ -229,7 +229,7 @@ def test_a_paused_machine_takes_what_arrived_when_it_goes_on_in_order(kind: type
         assert pair.b.end == "eof"
 
 
-def test_a_throttled_link_takes_its_time(kind: type[Pair]) -> None:
+def test_throttled_link_limits_bandwidth(kind: type[Pair]) -> None:
     with World(10) as world:
         pair = kind(world)
         pair.start()
@@ -243,7 +243,7 @@ def test_a_throttled_link_takes_its_time(kind: type[Pair]) -> None:
         assert pair.b.when(19) - began_ms > 20 * 8, "20 numbers of 8 bytes at a byte a millisecond"
 
 
-def test_faults_that_overlap_end_each_alone(kind: type[Pair]) -> None:
+def test_overlapping_faults_heal_independently(kind: type[Pair]) -> None:
     with World(11) as world:
         pair = kind(world)
         pair.start()
@@ -282,7 +282,7 @@ def dialled(world: World, seconds: float, timeout_s: float | None = None) -> tup
     return ended[0] if ended else (-1, None)
 
 
-def test_nobody_listening_is_told_within_a_round_trip() -> None:
+def test_closed_port_refuses_within_one_round_trip() -> None:
     with World(20) as world:
         world.host("b")
         took_ms, error = dialled(world, 1)
@@ -290,7 +290,7 @@ def test_nobody_listening_is_told_within_a_round_trip() -> None:
         assert 0 < took_ms < 2 * LATENCY_MS
 
 
-def test_a_refusing_link_refuses_although_somebody_listens() -> None:
+def test_refusing_link_refuses_connections_to_an_open_port() -> None:
     with World(21) as world:
         KINDS["messages"](world).serve()
         world.network.impair("refuse", [("a", "b")], Impairment(refuse=True))
@@ -300,7 +300,7 @@ def test_a_refusing_link_refuses_although_somebody_listens() -> None:
 
 
 @pytest.mark.parametrize("cut", [("a", "b"), ("b", "a")])
-def test_a_lost_handshake_is_tried_again_after_one_two_and_four_seconds(cut: tuple[str, str]) -> None:
+def test_lost_handshake_is_retried_after_one_two_and_four_seconds(cut: tuple[str, str]) -> None:
     with World(22) as world:
         KINDS["messages"](world).serve()
         world.network.impair("cut", [cut], CUT)
@@ -310,7 +310,7 @@ def test_a_lost_handshake_is_tried_again_after_one_two_and_four_seconds(cut: tup
         assert 7_000 < took_ms < 7_000 + 3 * LATENCY_MS, "1 + 2 + 4 s, then it gets through"
 
 
-def test_a_dial_ends_with_the_callers_patience_or_the_machines() -> None:
+def test_connect_ends_at_the_callers_timeout_or_the_kernels() -> None:
     with World(23) as world:
         world.host("b").power_off()
         took_ms, error = dialled(world, 10, timeout_s=2.5)
@@ -321,7 +321,7 @@ def test_a_dial_ends_with_the_callers_patience_or_the_machines() -> None:
         assert took_ms == pytest.approx(127_000, abs=1_000)
 
 
-def test_a_paused_machine_accepts_for_a_process_that_hears_later() -> None:
+def test_paused_machine_accepts_connections_and_delivers_them_on_resume() -> None:
     with World(24) as world:
         pair = KINDS["messages"](world)
         pair.serve()
@@ -336,7 +336,7 @@ def test_a_paused_machine_accepts_for_a_process_that_hears_later() -> None:
         assert pair.b.numbers == [7]
 
 
-def test_a_port_is_taken_once_and_free_again_after_its_process() -> None:
+def test_port_is_exclusive_and_released_when_its_process_exits() -> None:
     async def second(host: ProcessHost) -> None:
         world.network.listen(PORT, lambda *_: None)
 
@@ -352,7 +352,7 @@ def test_a_port_is_taken_once_and_free_again_after_its_process() -> None:
         assert again.exited.exception() is None
 
 
-def test_a_writer_waits_while_nobody_reads_and_goes_on_when_somebody_does() -> None:
+def test_writer_blocks_until_the_peer_reads() -> None:
     async def server(host: ProcessHost) -> int:
         done = asyncio.get_running_loop().create_future()
 
@@ -383,7 +383,7 @@ def test_a_writer_waits_while_nobody_reads_and_goes_on_when_somebody_does() -> N
         assert 4.9 < writes.exited.result() < 5.5
 
 
-def test_the_same_on_both_kinds_a_loopback_connection_knows_no_loss() -> None:
+def test_loopback_connection_has_no_loss() -> None:
     with World(27, loss=0.9) as world:
         host = world.host("b")
 
@@ -401,7 +401,7 @@ def test_the_same_on_both_kinds_a_loopback_connection_knows_no_loss() -> None:
 
 
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
-def test_what_a_protocol_started_runs_before_it_hears_of_the_end(policy: Any) -> None:
+def test_tasks_started_by_a_protocol_run_before_connection_lost(policy: Any) -> None:
     """aiohttp's server relies on it, and in asyncio's own order it is so."""
 
     class Started(asyncio.Protocol):
@@ -437,7 +437,7 @@ def test_what_a_protocol_started_runs_before_it_hears_of_the_end(policy: Any) ->
         assert heard == ["started", "ConnectionResetError"]
 
 
-def test_a_sender_of_messages_waits_while_much_is_unread() -> None:
+def test_message_sender_blocks_while_too_much_is_unread() -> None:
     sent: list[int] = []
 
     async def client(host: ProcessHost) -> None:

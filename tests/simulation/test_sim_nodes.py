@@ -1,4 +1,4 @@
-"""Whole nodes, production agents and sandboxers, under real replicas in virtual time."""
+"""Production agents, sandboxers and replicas together in the simulator."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sim_cluster import REPLICAS, SimCluster, quiet
-from sim_nodes import events_of, sim_run, truth_spans
 
 from agents.pressure import STAYS_S
 from chaos.breaks import BREAKS
@@ -15,6 +13,8 @@ from chaos.sim.links import CUT
 from chaos.sim.swarm.kinds import SANDBOXER_STEPS
 from chaos.sim.syscalls import STEPS
 from chaos.sim.world import World
+from tests.support.sim_cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim_nodes import events_of, sim_run, truth_spans
 
 FOREVER = sim_run("forever", 0, "obeys", "alone")
 STUBBORN = sim_run("forever", 0, "ignores", "alone")
@@ -59,7 +59,7 @@ def test_agents_that_start_with_the_cluster_are_admitted_once_it_is_formed() -> 
         assert "not-formed" not in refused
 
 
-def test_an_agent_that_comes_back_finds_its_workload_untouched() -> None:
+def test_restarted_agent_leaves_its_workload_running() -> None:
     with World(2) as world:
         cluster = SimCluster(world, nodes=2)
         epoch, name = placed(cluster, "web", *FOREVER)
@@ -74,7 +74,7 @@ def test_an_agent_that_comes_back_finds_its_workload_untouched() -> None:
         assert len(truth_spans(world)) == 1, "one program ran, once"
 
 
-def test_an_agent_that_never_heard_of_a_workload_but_its_stop_order_grants_it_its_own_grace() -> None:
+def test_restarted_agent_uses_the_workloads_grace_period_when_it_only_sees_the_stop_order() -> None:
     with World(2) as world:
         cluster = SimCluster(world, nodes=2)
         _, name = placed(cluster, "db", *STUBBORN, terminationGracePeriodSeconds=9)
@@ -88,7 +88,7 @@ def test_an_agent_that_never_heard_of_a_workload_but_its_stop_order_grants_it_it
 
 @pytest.mark.parametrize("part", ["sandboxer", "both"])
 @pytest.mark.parametrize("on_disconnect", ["keep", "stop"])
-def test_after_its_sandboxers_death_keep_is_adopted_and_stop_is_replaced(part: str, on_disconnect: str) -> None:
+def test_sandboxer_crash_adopts_keep_workloads_and_replaces_stop_workloads(part: str, on_disconnect: str) -> None:
     with World(3) as world:
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "web", *FOREVER, on_disconnect=on_disconnect)
@@ -102,7 +102,7 @@ def test_after_its_sandboxers_death_keep_is_adopted_and_stop_is_replaced(part: s
         assert not world.loop.failures
 
 
-def test_a_node_that_loses_power_comes_back_empty_and_its_work_is_placed_anew() -> None:
+def test_node_restarts_empty_after_power_loss_and_its_allocations_are_replaced() -> None:
     with World(4) as world:
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "web", *FOREVER, on_disconnect="stop")
@@ -114,7 +114,7 @@ def test_a_node_that_loses_power_comes_back_empty_and_its_work_is_placed_anew() 
         assert later > epoch
 
 
-def test_a_node_whose_disk_is_full_keeps_its_work_and_gets_none_until_there_is_room() -> None:
+def test_node_with_a_full_disk_keeps_its_allocations_and_gets_no_new_ones() -> None:
     with World(5) as world:
         cluster = SimCluster(world, nodes=2)
         old = placed(cluster, "old", *FOREVER)
@@ -203,7 +203,7 @@ def test_a_sandboxer_and_a_session_lost_at_the_same_moment_are_both_replaced(see
         assert allocation["state"] == "running"
 
 
-def test_a_wiped_directory_becomes_another_installation_and_its_work_goes_on() -> None:
+def test_wiped_agent_registers_as_a_new_installation_and_its_jobs_keep_running() -> None:
     with World(6) as world:
         cluster = SimCluster(world, nodes=3)
         epoch, name = placed(cluster, "web", *FOREVER)
@@ -230,11 +230,11 @@ def test_the_same_seed_gives_the_same_trace_of_the_whole_cluster() -> None:
     assert digest(1) != digest(2)
 
 
-def test_a_campaign_can_name_every_step_at_which_a_sandboxer_dies() -> None:
+def test_fuzzer_covers_every_sandboxer_crash_point() -> None:
     assert len(STEPS) == SANDBOXER_STEPS
 
 
-def test_a_batch_with_a_schedule_runs_at_its_moments_also_under_the_next_leader() -> None:
+def test_periodic_job_runs_on_schedule_across_a_leader_change() -> None:
     with World(7) as world:
         cluster = SimCluster(world, nodes=2)
         cluster.submit("tick", *sim_run("100", "0", "alone"), kind="batch", schedule="*/5 * * * * *")

@@ -1,4 +1,4 @@
-"""The sandboxer's production code over the simulated kernel: what is claimed against what really ran."""
+"""The production sandboxer on the simulated kernel: its reports must match what really ran."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 
 import pytest
-from sim_nodes import WEB, Bed, assignment, events_of, sim_run, until_exit
 
 from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerRefused
 from agents.sandboxer import adoption
 from chaos.sim.processes import Traits
 from chaos.sim.syscalls import STEPS
 from chaos.sim.world import World
+from tests.support.sim_nodes import WEB, Bed, assignment, events_of, sim_run, until_exit
 
 
 def test_a_workload_runs_ends_and_is_reported_as_the_kernel_saw_it() -> None:
@@ -36,7 +36,7 @@ def test_a_workload_runs_ends_and_is_reported_as_the_kernel_saw_it() -> None:
 @pytest.mark.parametrize(
     ("words", "code", "signal"), [(("obeys",), 0, None), (("dies",), None, 15), (("ignores",), None, 9)]
 )
-def test_a_stop_ends_each_kind_of_program_within_its_grace(words, code, signal) -> None:
+def test_stop_terminates_every_kind_of_program_within_its_grace_period(words, code, signal) -> None:
     async def work(client: SandboxClient):
         await client.start(assignment(*sim_run("forever", 0, *words)))
         await client.stop(WEB, 10, 1.0)
@@ -48,7 +48,7 @@ def test_a_stop_ends_each_kind_of_program_within_its_grace(words, code, signal) 
         assert (ended.exit.code, ended.exit.signal, ended.exit.reason) == (code, signal, "stopped")
 
 
-def test_what_a_program_forked_is_gone_before_its_exit_is_told() -> None:
+def test_child_processes_are_gone_before_the_exit_is_reported() -> None:
     async def work(client: SandboxClient):
         await client.start(assignment(*sim_run("200", 0, "forks")))
         return await until_exit(client, WEB, 10)
@@ -61,7 +61,7 @@ def test_what_a_program_forked_is_gone_before_its_exit_is_told() -> None:
 
 
 @pytest.mark.parametrize("oom_groups", [False, True])
-def test_memory_running_out_is_told_as_such(oom_groups) -> None:
+def test_oom_kill_is_reported(oom_groups) -> None:
     async def work(client: SandboxClient):
         await client.start(assignment("/bin/sim-run", "forever", "0", "oom", "forks", "quiet"))
         return await until_exit(client, WEB, 10)
@@ -92,7 +92,7 @@ def start_then_crash(bed: Bed, *orders, **lease) -> None:
     bed.node.crash("sandboxer")
 
 
-def test_keep_outlives_its_sandboxer_and_is_adopted_stop_dies_with_it() -> None:
+def test_keep_workload_is_adopted_and_stop_workload_dies_with_its_sandboxer() -> None:
     async def look(client: SandboxClient):
         return {record.allocation: record for record in await client.list()}
 
@@ -108,24 +108,24 @@ def test_keep_outlives_its_sandboxer_and_is_adopted_stop_dies_with_it() -> None:
         assert not records["default/one.0"].exit.status_known
 
 
-@pytest.mark.parametrize("tells_exits", [False, True])
-def test_the_status_of_an_adopted_workload_is_the_kernels_or_unknown_never_invented(tells_exits) -> None:
+@pytest.mark.parametrize("pidfd_exit_info", [False, True])
+def test_adopted_workload_status_is_correct_or_unknown(pidfd_exit_info) -> None:
     async def adopt(client: SandboxClient):
         return await until_exit(client, WEB, 10)
 
     known = 0
     for seed in range(8):
         with World(seed) as world:
-            bed = Bed(world, traits=Traits(tells_exits=tells_exits))
+            bed = Bed(world, traits=Traits(pidfd_exit_info=pidfd_exit_info))
             start_then_crash(bed, assignment(*sim_run("1000", 7)))
             ended = bed.drive(adopt)
             assert ended.exit.code in (7, None)
             assert (ended.exit.code == 7) == ended.exit.status_known
             known += ended.exit.status_known
-    assert known == 8 if tells_exits else known < 8
+    assert known == 8 if pidfd_exit_info else known < 8
 
 
-def test_what_ended_while_nobody_looked_is_lost_even_if_a_stranger_has_its_number() -> None:
+def test_unobserved_exit_is_reported_lost_even_if_the_pid_was_reused() -> None:
     async def look(client: SandboxClient):
         return await until_exit(client, WEB, 10)
 
@@ -144,7 +144,7 @@ def test_what_ended_while_nobody_looked_is_lost_even_if_a_stranger_has_its_numbe
     assert strangers, "no seed gave the number to a stranger"
 
 
-def test_a_supervisor_that_trusts_numbers_takes_strangers_for_workloads_and_harms_them(monkeypatch) -> None:
+def test_trusting_pids_alone_signals_unrelated_processes(monkeypatch) -> None:
     def trusting(stat, ticks, in_group):
         return adoption.Verdict.GONE if stat is None else adoption.Verdict.OURS
 
@@ -169,7 +169,7 @@ def test_a_supervisor_that_trusts_numbers_takes_strangers_for_workloads_and_harm
 
 
 @pytest.mark.parametrize("step", STEPS)
-def test_a_sandboxer_killed_in_the_middle_leaves_nothing_running_unrecorded(step) -> None:
+def test_sandboxer_crash_mid_step_leaves_no_untracked_process(step) -> None:
     async def start(client: SandboxClient):
         with contextlib.suppress(SandboxerGone):
             await client.start(assignment(*sim_run("2000", 0)))
@@ -206,7 +206,7 @@ def test_a_sandboxer_killed_in_the_middle_leaves_nothing_running_unrecorded(step
         assert not world.loop.failures
 
 
-def test_a_journal_that_loses_power_keeps_what_was_acknowledged() -> None:
+def test_journal_keeps_acknowledged_records_across_power_loss() -> None:
     async def start(client: SandboxClient):
         await client.start(assignment(*sim_run("100", 5)))
         await until_exit(client, WEB, 10)
@@ -233,7 +233,7 @@ def test_a_journal_that_loses_power_keeps_what_was_acknowledged() -> None:
             assert [fields["why"] for fields in bed.runs("ended")] == ["exit", "power"]
 
 
-def test_a_workload_is_fenced_at_its_deadline_and_starts_late_never() -> None:
+def test_workload_is_fenced_at_its_deadline_and_never_starts_late() -> None:
     async def work(client: SandboxClient):
         one = assignment(*sim_run("forever", 0, "ignores"), on_disconnect="stop", grace_s=1)
         with pytest.raises(SandboxerRefused, match="lease"):
@@ -257,13 +257,13 @@ def test_a_workload_is_fenced_at_its_deadline_and_starts_late_never() -> None:
 
 
 @pytest.mark.parametrize("away_s", [1.0, 5.0])
-def test_an_attempt_ends_when_its_time_is_over_whoever_supervises_it_then(away_s) -> None:
+def test_active_deadline_is_enforced_across_sandboxer_restarts(away_s) -> None:
     async def look(client: SandboxClient):
         return await until_exit(client, WEB, 10)
 
     with World(8) as world:
         bed = Bed(world)
-        start_then_crash(bed, assignment(*sim_run("forever", 0, "ignores"), run_s_max=3, grace_s=1))
+        start_then_crash(bed, assignment(*sim_run("forever", 0, "ignores"), active_deadline_s=3, grace_s=1))
         world.run_for(away_s)
         ended = bed.drive(look)
         [began], [over] = (
@@ -273,7 +273,7 @@ def test_an_attempt_ends_when_its_time_is_over_whoever_supervises_it_then(away_s
         assert 1000 * max(4.0, away_s + 1) - 20 <= over - began <= 1000 * max(4.0, away_s + 1) + 400
 
 
-def test_a_start_that_takes_longer_than_the_lease_is_barred_at_exec() -> None:
+def test_start_that_outlasts_the_lease_is_blocked_at_exec() -> None:
     async def work(client: SandboxClient):
         now_ns = bed.host.clock.now_ns()
         await client.renew(now_ns + 1_000_000_000, 1)
@@ -307,7 +307,7 @@ def test_the_deadline_outlives_the_sandboxer_but_not_the_boot() -> None:
         assert bed.drive(look) == "no-lease"
 
 
-def test_a_paused_machine_ends_what_was_due_before_it_takes_a_late_renewal() -> None:
+def test_resumed_machine_fences_expired_workloads_before_handling_a_late_renewal() -> None:
     async def begin(client: SandboxClient):
         await client.renew(bed.host.clock.now_ns() + 1_000_000_000, 1)
         await client.start(assignment(on_disconnect="stop"), registration=1)
@@ -327,7 +327,7 @@ def test_a_paused_machine_ends_what_was_due_before_it_takes_a_late_renewal() -> 
         assert ended.exit.reason == "lease"
 
 
-def test_the_journals_failure_refuses_starts_and_not_stops_until_it_works_again() -> None:
+def test_journal_failure_rejects_starts_but_not_stops_until_it_recovers() -> None:
     async def work(client: SandboxClient):
         await client.start(assignment())
         bed.host.disks.fail("sandboxer", "write")

@@ -1,4 +1,4 @@
-"""Every scenario that breaks live processes runs in the simulator too, with the same verdict."""
+"""Every live chaos scenario also runs in the simulator, with the same verdict."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from chaos.trace.explain import explain_directory
 NAMES = [scenario.name for scenario in scenarios()]
 
 BROKEN_PROMISE = """
-name = "no-patience"
+name = "short-timeout"
 duration = "6s"
 [load]
 rate = "20/s"
@@ -45,13 +45,13 @@ def test_a_scenario_over_its_budget_fails_and_says_by_how_much(tmp_path):
     assert any(reason.startswith("unavailable_ms is") for reason in result.reasons)
 
 
-def test_a_fault_that_hits_nothing_is_named(tmp_path):
+def test_fault_without_a_target_is_reported(tmp_path):
     text = BROKEN_PROMISE.replace('"isolate"\ntarget = "leader"', '"cut"\nfrom = "leader"\nto = "leader"')
     result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     assert any(reason.startswith("cut (i, at 1 s) could not be injected") for reason in result.reasons)
 
 
-def test_the_same_seed_is_the_same_verdict_and_another_transport_passes_too(tmp_path):
+def test_verdict_is_reproducible_and_holds_on_both_transports(tmp_path):
     scenario = load_scenario("minority-leader")
     first = run_scenario(scenario, seed=5, out=tmp_path / "a")
     again = run_scenario(scenario, seed=5, out=tmp_path / "b")
@@ -61,16 +61,16 @@ def test_the_same_seed_is_the_same_verdict_and_another_transport_passes_too(tmp_
     assert run_scenario(scenario, out=tmp_path / "c", transport="http").verdict == "pass"
 
 
-def test_links_that_are_slow_are_in_the_story(tmp_path):
+def test_slow_links_appear_in_the_summary(tmp_path):
     delay = 'fault = "delay"\nfrom = "leader"\nto = "followers"\nlatency = "40ms"'
     text = BROKEN_PROMISE.replace('fault = "isolate"\ntarget = "leader"', delay)
     run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     story = "\n".join(sentence.text for sentence in explain_directory(tmp_path))
-    assert "The proxy disturbed 2 links: toxic latency (latency 40" in story
+    assert "The proxy degraded 2 links: toxic latency (latency 40" in story
     assert "4.0 s later 2 links were healed" in story
 
 
-def test_a_node_that_there_is_not_is_noticed_before_the_first_fault(tmp_path):
+def test_unknown_node_is_rejected_before_the_first_fault(tmp_path):
     text = BROKEN_PROMISE.replace('"leader"\nid', '"agent:b7"\nid')
     result = run_scenario(parse_scenario(text, "x.toml"), out=tmp_path)
     assert (result.verdict, result.metrics["acked"]) == ("unknown", 0)

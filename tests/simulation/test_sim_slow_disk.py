@@ -1,14 +1,13 @@
-"""A whole cluster whose leader's disk is slow, and does not hang: it is named, and another one leads."""
+"""A leader with a slow disk is reported and gives up leadership."""
 
 from __future__ import annotations
 
-from failovers import Trio
-from sim_cluster import quiet
-
 from chaos.sim.links import MS
+from tests.support.failovers import Trio
+from tests.support.sim_cluster import quiet
 
 
-def test_a_slow_disk_is_named_and_its_replica_leads_no_more() -> None:
+def test_slow_disk_is_reported_and_its_replica_stops_leading() -> None:
     trio = Trio(1, seed=4)
     with quiet(), trio.world:
         trio.start()

@@ -1,4 +1,4 @@
-"""A whole cluster, one replica of which applies something else: it is healed, and no workload notices."""
+"""A replica whose state diverges is repaired without disturbing any workload."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from sim_cluster import REPLICAS, SimCluster, quiet
-from sim_nodes import sim_run
 
 from chaos.sim.lives import LIFE
 from chaos.sim.world import World
 from cluster.settings import RaftSection
 from scheduler.state import submission
+from tests.support.sim_cluster import REPLICAS, SimCluster, quiet
+from tests.support.sim_nodes import sim_run
 
 EVERY = 32
 FOREVER = sim_run("forever", 0, "obeys", "alone")
@@ -52,7 +52,7 @@ def breaks_on(monkeypatch: pytest.MonkeyPatch) -> dict[str, bool]:
 
 
 def settings(monkeypatch: pytest.MonkeyPatch) -> None:
-    import sim_cluster
+    from tests.support import sim_cluster
 
     original = sim_cluster.config_of
     monkeypatch.setattr(
@@ -62,7 +62,7 @@ def settings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("whose", ["the leader's", "a follower's"])
-def test_a_wrong_state_is_replaced_and_its_agents_go_on_elsewhere(
+def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
     seed: int, whose: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings(monkeypatch)
@@ -83,7 +83,7 @@ def test_a_wrong_state_is_replaced_and_its_agents_go_on_elsewhere(
             cluster.submit(f"j{number}", *FOREVER, kind="batch")
         world.run_for(5.0)
 
-        [given_up] = [event for event in told(world, wrong, "note") if "is given up" in event["text"]]
+        [given_up] = [event for event in told(world, wrong, "note") if "discarding it" in event["text"]]
         assert given_up["index"] % EVERY == 0
         assert [event["op"] for event in told(world, wrong, "disk")].count("state-refetch") == 1
         assert (leader_of(world) == first) == (whose != "the leader's"), "a leader hands over, nobody else is deposed"

@@ -1,4 +1,4 @@
-"""Calls in flight on streams while the leader's machine is lost, in virtual time: each write happens once."""
+"""Writes in flight on API streams are applied exactly once when the leader's machine fails."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 
 import msgspec
 import pytest
-from sim_cluster import REPLICAS, SimCluster, quiet
 
 from chaos.sim.links import CUT
 from chaos.sim.world import World
 from raft.errors import OutcomeUnknown
 from skerry.errors import Unreachable
 from skerry.stream import StreamsOut
+from tests.support.sim_cluster import REPLICAS, SimCluster, quiet
 
 JOBS, AT_ONCE = 120, 12
 
@@ -64,7 +64,7 @@ class Submitter:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_each_write_happens_once_though_the_leader_is_lost_under_them(seed: int) -> None:
+def test_each_write_is_applied_once_despite_leader_loss(seed: int) -> None:
     with World(seed, loss=0.01) as world:
         cluster = SimCluster(world, 0)
         leader = cluster.until(lambda: cluster.call("GET", "/v1/status")["leader"])

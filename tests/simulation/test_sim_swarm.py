@@ -1,6 +1,6 @@
-"""Whole clusters from seeds: none of the checkers objects, and a seed is one run, byte for byte.
+"""Fuzzer runs pass all checkers and are deterministic.
 
-A failure prints one line that repeats it.  Seeds that once failed are kept in `seeds/`.
+A failure prints the command that reproduces it. Plans that once failed are saved in tests/simulation/seeds.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from chaos.trace.check import check_directory
 SEEDS = int(os.environ.get("SKERRY_SIM_SEEDS", "16"))
 FIRST = 5_000
 ROOT = Path(__file__).parents[2]
-KEPT = sorted((Path(__file__).parent / "seeds").glob("*.json"))
+KEPT = sorted((ROOT / "tests" / "simulation" / "seeds").glob("*.json"))
 EVENTS_MIN = 10_000
 BUSY = 1
 
 
-def test_no_checker_objects_to_any_of_these_seeds():
+def test_fresh_seeds_pass_all_checkers():
     with runner() as run:
         report = Campaign(run, Wanted(), say=print).carry_out(range(FIRST, FIRST + SEEDS))
     assert [failed.repro for failed in report.failures] == [], report.failures
@@ -41,7 +41,7 @@ def test_no_checker_objects_to_any_of_these_seeds():
 
 
 @pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
-def test_what_failed_once_holds_now(kept):
+def test_saved_regression_plan_passes(kept):
     plan = plan_from_builtins(json.loads(kept.read_text(encoding="utf-8")))
     with runner():
         assert run_plan(plan).failures == ()
@@ -70,7 +70,7 @@ def elsewhere(seed: int, transport: str, hash_seed: str) -> tuple[str, int, bool
 
 
 @pytest.mark.parametrize("transport", ["direct", "http"])
-def test_one_seed_is_one_trace_in_every_process_and_another_seed_is_another(transport):
+def test_trace_depends_on_the_seed_and_not_on_the_process(transport):
     first, events, clean = elsewhere(BUSY, transport, "1")
     assert clean
     assert events >= EVENTS_MIN, "enough happened for a difference to show"
@@ -89,7 +89,7 @@ def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):
     assert checked.events >= result.events
 
 
-def test_a_campaign_does_not_grow_with_its_seeds():
+def test_campaign_does_not_leak_memory_between_seeds():
     objects = []
     with runner() as run:
         campaign = Campaign(run, Wanted(), say=print)

@@ -1,4 +1,4 @@
-"""Simulated threads and disks: latency, hanging, faults, and what a crash in the middle leaves."""
+"""Simulated threads and disks: latency, hangs, injected faults and crashes during work."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def working(heard: list[tuple[int, Any]], count: int, work: Callable[[ProcessHos
 
 
 @pytest.mark.parametrize("policy", ["fifo", "random", "pct"])
-def test_a_worker_does_one_thing_after_another_each_in_its_time(policy: Any) -> None:
+def test_worker_processes_items_in_order_with_latency(policy: Any) -> None:
     heard: list[tuple[int, Any]] = []
     with World(1, policy=policy) as world:
         host = world.host("a", sync_ns=(1_000_000, 3_000_000))
@@ -57,7 +57,7 @@ def test_a_worker_does_one_thing_after_another_each_in_its_time(policy: Any) -> 
     assert len(set(gaps)) > 10
 
 
-def test_what_a_thread_hands_over_is_heard_in_its_order() -> None:
+def test_thread_callbacks_reach_the_loop_in_order() -> None:
     heard: list[int] = []
 
     async def main(host: ProcessHost) -> None:
@@ -79,7 +79,7 @@ def test_what_a_thread_hands_over_is_heard_in_its_order() -> None:
     assert heard == list(range(50))
 
 
-def test_a_slow_and_a_hanging_disk_hold_the_thread_and_not_the_loop() -> None:
+def test_slow_or_hung_disk_blocks_the_thread_but_not_the_loop() -> None:
     heard: list[tuple[int, Any]] = []
     ticks: list[int] = []
 
@@ -114,7 +114,7 @@ def write_and_sync(host: ProcessHost, number: int) -> int:
     return number
 
 
-def test_a_crash_leaves_work_undone_or_done_without_anybody_having_heard() -> None:
+def test_crash_leaves_work_undone_or_done_but_unreported() -> None:
     seen: set[tuple[int, int]] = set()
     for seed in range(60):
         heard: list[tuple[int, Any]] = []
@@ -164,7 +164,7 @@ def survivors(torn: bool, crash: Callable[[SimHost], None], seed: int) -> list[b
     return found
 
 
-def test_a_kill_loses_no_visible_byte_and_a_power_loss_all_unsynced_ones() -> None:
+def test_kill_keeps_unsynced_data_and_power_loss_drops_it() -> None:
     def kill(host: SimHost) -> None:
         host.end(host.lives[0])
 
@@ -175,7 +175,7 @@ def test_a_kill_loses_no_visible_byte_and_a_power_loss_all_unsynced_ones() -> No
     assert all(set(each) <= set(b"ab") and len(each) == 2000 for each in torn)
 
 
-def test_the_power_can_go_in_the_middle_of_an_operation() -> None:
+def test_power_loss_can_interrupt_an_operation() -> None:
     heard: list[tuple[int, Any]] = []
 
     async def main(host: ProcessHost) -> None:
@@ -198,7 +198,7 @@ def test_the_power_can_go_in_the_middle_of_an_operation() -> None:
         assert not host.powered
 
 
-def test_a_full_a_failing_a_rotting_and_a_wiped_disk() -> None:
+def test_full_failing_corrupt_and_wiped_disks() -> None:
     outcomes: list[Any] = []
 
     async def main(host: ProcessHost) -> None:

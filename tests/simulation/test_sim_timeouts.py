@@ -1,4 +1,4 @@
-"""Time-outs in a simulated world do what asyncio's do."""
+"""Timeouts in the simulator behave as they do in asyncio."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def ended_by(delays: list[float | None], sleep_s: float) -> int | None:
     delays=st.lists(st.one_of(st.none(), st.integers(0, 10**6)), max_size=5, unique=True),
     sleep=st.integers(1, 10**6),
 )
-def test_of_nested_time_outs_the_shortest_ends_the_wait(delays: list[int | None], sleep: int) -> None:
+def test_shortest_nested_timeout_fires(delays: list[int | None], sleep: int) -> None:
     given_s = [None if each is None else each / 1000 for each in delays]
     with World(seed=1) as world:
         found = world.run(ended_by(given_s, (sleep + 0.5) / 1000))
@@ -39,7 +39,7 @@ def test_of_nested_time_outs_the_shortest_ends_the_wait(delays: list[int | None]
     assert took_ns == pytest.approx((min(ends) if ends else sleep + 0.5) * 1e6, abs=2)
 
 
-def test_somebody_elses_cancellation_is_not_taken_for_the_end_of_time() -> None:
+def test_external_cancellation_is_not_reported_as_a_timeout() -> None:
     async def waits() -> None:
         try:
             async with asyncio.TaskGroup() as group:
@@ -64,7 +64,7 @@ def test_somebody_elses_cancellation_is_not_taken_for_the_end_of_time() -> None:
         assert world.run(main()) == (True, True)
 
 
-def test_a_time_out_can_be_moved() -> None:
+def test_timeout_can_be_rescheduled() -> None:
     async def moved() -> None:
         async with asyncio.timeout(1) as limit:
             limit.reschedule(asyncio.get_running_loop().time() + 3)

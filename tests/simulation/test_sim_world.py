@@ -1,4 +1,4 @@
-"""The simulated world from outside: processes on machines, both kinds of connections, crashes, the end of a world."""
+"""The public interface of `World`: processes, both transports, crashes and teardown."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_crash_runs_no_finally_and_no_timer() -> None:
         assert process.exited.done()
 
 
-def test_a_world_that_stands_still_says_who_waits_for_what() -> None:
+def test_deadlock_report_lists_the_blocked_tasks() -> None:
     async def waits_here(host: ProcessHost) -> None:
         await asyncio.Event().wait()
 
@@ -146,7 +146,7 @@ def test_a_world_that_stands_still_says_who_waits_for_what() -> None:
         assert "world · " in caught.value.message
 
 
-def test_closing_a_world_restores_what_it_replaced_and_leaves_nothing() -> None:
+def test_closing_a_world_undoes_its_patches() -> None:
     before = (time.time, time.monotonic, os.urandom, uuid.uuid4, asyncio.Task, random.getstate(), gc.isenabled())
     gc.collect()
     objects = len(gc.get_objects())
@@ -171,7 +171,7 @@ def test_closing_a_world_restores_what_it_replaced_and_leaves_nothing() -> None:
     assert len(gc.get_objects()) < objects + 1000
 
 
-def test_aiohttp_forgets_names_in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aiohttp_dns_cache_expires_in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[int] = []
     original = NetLoop.getaddrinfo
 
@@ -196,7 +196,7 @@ def test_aiohttp_forgets_names_in_virtual_time(monkeypatch: pytest.MonkeyPatch) 
     assert 4 <= len(asked) <= 6
 
 
-def test_what_processes_say_is_kept_and_a_librarys_error_is_a_failure() -> None:
+def test_logs_are_captured_and_library_errors_count_as_failures() -> None:
     handlers, configured = list(logging.root.handlers), structlog.is_configured()
 
     async def main(host: ProcessHost) -> None:
@@ -206,7 +206,7 @@ def test_what_processes_say_is_kept_and_a_librarys_error_is_a_failure() -> None:
         await asyncio.sleep(1)
         logging.getLogger("library").error("broken %s", "pipe")
         log.error("last words")
-        host.machine.end(host.life)
+        host.machine.end(host.incarnation)
         log.error("from the dead")
 
     with World(7, log_level="warning") as world:
@@ -221,7 +221,7 @@ def test_what_processes_say_is_kept_and_a_librarys_error_is_a_failure() -> None:
     assert (logging.root.handlers, structlog.is_configured()) == (handlers, configured)
 
 
-def test_nothing_of_a_world_is_left_once_it_has_ended() -> None:
+def test_closed_world_is_garbage_collected() -> None:
     async def main(host: ProcessHost) -> None:
         await forever()
 
@@ -234,7 +234,7 @@ def test_nothing_of_a_world_is_left_once_it_has_ended() -> None:
     assert [machine() for machine in machines] == [None, None]
 
 
-def test_a_world_that_was_held_to_its_very_end_is_gone_once_the_next_begins() -> None:
+def test_world_referenced_until_close_is_collected_when_the_next_is_created() -> None:
     def held() -> weakref.ref[NetLoop]:
         with World(1) as world:
             world.run_for(1.0)

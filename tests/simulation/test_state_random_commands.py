@@ -1,7 +1,6 @@
-"""Random histories of commands over the replicated state, with its promises checked after each one.
+"""Apply random command histories to the FSM and check its invariants after each command.
 
-Two states get the same bytes; a plain ledger beside them knows what was placed and what was
-reported over, and nothing else.
+Two FSMs get the same bytes. A simple model tracks only what was placed and what was reported as exited.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from hypothesis.stateful import (
 
 from agents.reconcile import Reconciler
 from scheduler import commands, dimensions
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.evaluations import due_ms, pending
 from scheduler.explain import explain
 from scheduler.lifecycle import LIVE
@@ -202,7 +201,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule()
     def reserve(self) -> None:
-        """Room is kept for whoever has waited long."""
+        """Reserve capacity for a starving job."""
         if self.apply(commands.Reserve(self.now_ms)).changes:
             self.seen["reserve"] += 1
 
@@ -236,7 +235,7 @@ class RandomCommands(RuleBasedStateMachine):
                    tolerations=TOLERATIONS[memory % len(TOLERATIONS)],
                    rules=RULES[cpu % 7], udp=(80,) if cpu % 5 == 1 else (), pids=40 if cpu % 4 == 2 else 10,
                    storage_bytes=3 * memory if cpu % 4 == 1 else 0, extended=ASKED[memory % len(ASKED)],
-                   timetable=MINUTELY if kind == "batch" and cpu % 2 else ONCE, gang=memory % 5 == 4,
+                   cron=MINUTELY if kind == "batch" and cpu % 2 else ONCE, gang=memory % 5 == 4,
                    pool=("default", "default", "default", "gpu", "all")[(cpu + memory) % 5])  # fmt: skip
         request = f"r{self.requests}"
         result = self.apply(commands.SubmitJob(spec, request, expected, self.now_ms))
@@ -281,7 +280,7 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(node=nodes, limit=st.integers(1, 6))
     def plan_blindly(self, node: str, limit: int) -> None:
-        """What waits goes to one node, whether it fits or not, or to another one."""
+        """Place pending allocations on one node, whether they fit or not, or on another."""
         entry = self.state.registration(node)
         spares = tuple((name, 1) for name in NODES[: limit % 3])
         items = pending(self.state, self.now_ms, limit=limit)
@@ -472,7 +471,7 @@ class RandomCommands(RuleBasedStateMachine):
             assert sum(item["state"] in LIVE for item in shown["allocations"]) == live
 
 
-def test_every_random_history_keeps_the_promises_of_the_state() -> None:
+def test_random_histories_keep_the_invariants() -> None:
     run_state_machine_as_test(
         RandomCommands,
         settings=settings(
@@ -564,7 +563,7 @@ OUTCOMES = ("bind", "release", "restart", "collect", "reserve", "evict", "run", 
 )))  # fmt: skip
 
 
-def test_long_seeded_walks_keep_them_too_and_reach_every_kind_of_outcome() -> None:
+def test_long_seeded_walks_keep_the_invariants_and_reach_every_outcome() -> None:
     seen: Counter[str] = Counter()
     for seed in range(32):
         dice = random.Random(seed)

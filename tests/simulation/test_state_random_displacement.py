@@ -1,6 +1,6 @@
-"""Random histories in which work makes room for other work, while nodes are lost, drained and overcommitted anew.
+"""Random histories with preemption, node loss, drains and changes of overcommit.
 
-Engine, nodes and the leader's housekeeping play their parts over one state: what they do next must never be refused.
+The planner, the nodes and the controllers share one state, so none of their commands may be rejected.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 from chaos.trace.checkers import CHECKERS
 from chaos.trace.events import Event, Trace
 from scheduler import commands
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.engine.making_room import JOB
 from scheduler.model import NO_RULES, Gpus, LabelSelector, Neighbours, NeighbourTerm, Rules, SpreadConstraint, Update
 from scheduler.state import State, reserving, rolling
@@ -29,7 +29,7 @@ REST_MAX = 200
 
 
 class Cluster(World):
-    """One history; a twin of the state has a drafter that remembers."""
+    """One history; a twin of the state has a long-lived planner."""
 
     def __init__(self, seed: int, *, ruled: bool = False) -> None:
         self.dice = Random(seed)
@@ -79,7 +79,7 @@ class Cluster(World):
         assert made == self.remembering.draft(self.now_ms, absent=absent).placements
         if made and self.dice.random() < 0.9:
             refused = {each.code for each in self.plan(*made).refused}
-            # Rules count what waits for room of its own as if it were there; apply does not.
+            # The planner's rules count nominated allocations as placed; apply does not.
             assert self.ruled or refused <= {"gang-incomplete"}
         return bool(made)
 
@@ -150,7 +150,7 @@ class Cluster(World):
 
 @pytest.mark.parametrize("ruled", [False, True])
 @pytest.mark.parametrize("seed", [*range(8), 1165])  # the last one once found a draft that was refused
-def test_work_makes_room_for_other_work_without_anything_refused_or_broken(seed: int, ruled: bool) -> None:
+def test_preemption_causes_no_rejections_or_invariant_violations(seed: int, ruled: bool) -> None:
     cluster = Cluster(seed, ruled=ruled)
     acts = (
         (cluster.submit_any, 10), (cluster.place, 18), (cluster.run, 4), (cluster.end, 18), (cluster.leave, 6),
@@ -159,6 +159,6 @@ def test_work_makes_room_for_other_work_without_anything_refused_or_broken(seed:
     for act in cluster.dice.choices([act for act, _ in acts], [weight for _, weight in acts], k=STEPS):
         act()
     assert cluster.comes_to_rest(), "work displaces each other for ever"
-    for rule in ("budgets-kept", "capacity", "one-bind-per-attempt"):
+    for rule in ("disruption-budget", "capacity", "one-bind-per-attempt"):
         found = CHECKERS[rule](Trace(cluster.events))
         assert found.ok is not False, found

@@ -1,6 +1,6 @@
-"""Random histories of client sessions and locks, held against a ledger that knows the rules in a few lines.
+"""Compare random histories of client sessions and locks with a simple model.
 
-Requests are asked again at random, long after others; states are frozen and read back in between.
+Requests are retried at random, often much later, and the state is restored from snapshots in between.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Walk:
         self.sessions: list[str] = []
         self.over: list[str] = []
         self.lines: dict[str, list[str]] = {lock: [] for lock in LOCKS}
-        """Who holds each lock, and then who waits, in order."""
+        """The holder of each lock, followed by its waiters in order."""
         self.tokens = dict.fromkeys(LOCKS, 0)
         self.asked: list[tuple[commands.Once, Any]] = []
         self.serials: Counter[str] = Counter()
@@ -132,7 +132,7 @@ class Walk:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_locks_have_one_holder_and_requests_one_effect_whatever_is_asked_again(seed: int) -> None:
+def test_locks_have_one_holder_and_retried_requests_apply_once(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(STEPS):
         act = walk.dice.choices(
@@ -145,7 +145,7 @@ def test_locks_have_one_holder_and_requests_one_effect_whatever_is_asked_again(s
     assert [outcome for outcome in (*outcomes, "repeated", "repeated too late") if not walk.seen[outcome]] == []
 
 
-def test_a_request_older_than_the_window_is_refused_and_never_done_again() -> None:
+def test_request_older_than_the_window_is_rejected_and_not_reapplied() -> None:
     walk = Walk(0)
     walk.open()
     first, _ = walk.ask(commands.AcquireLock("a", False, 0))
@@ -156,7 +156,7 @@ def test_a_request_older_than_the_window_is_refused_and_never_done_again() -> No
     assert walk.state.books.locks.get("a") is None
 
 
-def test_a_lock_that_is_passed_on_when_several_sessions_end_at_once_is_granted_once() -> None:
+def test_lock_is_granted_once_when_several_sessions_end_together() -> None:
     walk = Walk(0)
     for _ in range(4):
         walk.open()
@@ -167,7 +167,7 @@ def test_a_lock_that_is_passed_on_when_several_sessions_end_at_once_is_granted_o
     assert [(grant["session"], grant["token"]) for grant in grants] == [(walk.sessions[3], result.index)]
 
 
-def test_everything_that_clients_may_pile_up_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sessions_responses_locks_and_waiters_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clients, "SESSIONS_MAX", 3)
     monkeypatch.setattr(clients, "ANSWERS_MAX", 6)
     monkeypatch.setattr(locks, "LOCKS_MAX", 2)

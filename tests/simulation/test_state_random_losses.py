@@ -1,7 +1,7 @@
-"""Random histories in which nodes are lost and come back, over the state of `test_state_random_commands`.
+"""Random histories in which nodes are lost and return, built on `test_random_commands`.
 
-A lost node's attempts stay booked while others take their place, so an allocation may have several
-bookings; of those at most one is not on a node that was lost under it.
+A lost node's attempts keep their capacity while they are replaced. So an allocation may have several live attempts, of
+which at most one was not on a lost node.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class RandomLosses(RandomCommands):
                 assert sorted(self.state.unsure_on(node)) == sorted(held)
 
 
-def test_every_random_history_of_losses_keeps_the_promises_of_the_state() -> None:
+def test_random_node_losses_keep_the_invariants() -> None:
     seen: dict[str, int] = {}
 
     class Counted(RandomLosses):

@@ -1,4 +1,4 @@
-"""On a disk that forgets everything unsynced, no acknowledged write is lost, wherever the power goes."""
+"""No acknowledged write is lost, whenever a power cut discards unsynced data."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def crash_points_in_a_row(seed: int, count: int) -> None:
     cluster.check()
 
 
-def test_power_that_goes_again_while_stores_are_opened_loses_nothing() -> None:
+def test_power_cut_during_recovery_loses_nothing() -> None:
     for seed in range(20):
         crash_points_in_a_row(seed, 3)
 

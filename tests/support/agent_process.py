@@ -9,9 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from agent_replica import TOKEN
-
 from agents.sandbox_client import SandboxClient
+from tests.support.agent_replica import TOKEN
 
 START = """
 import sys
@@ -37,8 +36,8 @@ class AgentProcess:
         self._config = directory.parent / f"{node}.toml"
         self._log_path = directory.parent / f"{node}.log"
         settings = {
-            "id": node, "dir": str(directory), "replicas": replicas, "cpu": "1000m", "memory": "1Gi", "pids": 200,
-            "heartbeat_ms": 100, "confirm_timeout_ms": 1500, "usage_ms": 100, **agent,
+            "id": node, "data_dir": str(directory), "replicas": replicas, "cpu": "1000m", "memory": "1Gi", "pids": 200,
+            "heartbeat_ms": 100, "confirm_timeout_ms": 1500, "usage_interval_ms": 100, **agent,
         }  # fmt: skip
         lines = ["[cluster]", f'name = "{cluster}"', "[security]", f'link_token = "{token}"', "[agent]"]
         lines += [f"{key} = {_toml(value)}" for key, value in settings.items()]

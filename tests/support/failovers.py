@@ -12,7 +12,6 @@ from typing import Any
 import structlog
 from msgspec import Struct
 from msgspec.structs import replace
-from sim_cluster import REPLICAS, config_of
 
 from chaos.sim.host import Process
 from chaos.sim.links import MS
@@ -21,6 +20,7 @@ from cluster.settings import RaftSection
 from raft.errors import SkerryError
 from scheduler.assembly import Replica
 from scheduler.commands import Command, SetNodeState
+from tests.support.sim_cluster import REPLICAS, config_of
 
 JITTER = 0.2
 """Of every packet's way: evenly from a fifth less to a fifth more."""

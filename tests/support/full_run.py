@@ -161,7 +161,7 @@ def timed_out(made: TraceMaker) -> None:
     made.emit("a1", "run", do="began", **common)
     made.emit("a1", "run", do="start", on_disconnect="keep", **common)
     made.ms += 2_000
-    made.emit("a1", "run", do="timeout", run_ms_max=2_000, **common)
+    made.emit("a1", "run", do="timeout", active_deadline_ms=2_000, **common)
     made.emit("a1", "run", do="ended", code=None, signal=15, **common)
     made.emit("a1", "run", do="emptied", **common)
     told = {"code": None, "signal": 15, "reason": "timeout", "status_known": True}

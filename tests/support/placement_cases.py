@@ -1,4 +1,4 @@
-"""Questions to the placement rules with their answers, in the form that `skerry conformance` reads.
+"""Questions to the placement rules with their answers, in the form that `python -m tests.conformance` reads.
 
 Worked out by hand from the rules as Kubernetes documents them; at least one for each rule.
 """

@@ -102,7 +102,7 @@ class Replica:
                 store_id=self.store.store_id,
                 peers=NAMES,
                 snapshot_entries=25,
-                keep_tail_entries=5,
+                snapshot_catchup_entries=5,
                 digest_every=self.cluster.digest_every,
             ),
             store=self.store,

@@ -1,7 +1,4 @@
-"""Deliberate bugs of consensus: each replaces one rule, and a campaign of schedules must find it.
-
-They prove that the checks can fail.  Never imported by production code.
-"""
+"""Mutations of Raft. Each replaces one rule, and the random schedules must catch it."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.breaks import BREAKS as ZOO
+from chaos.breaks import BREAKS as REGISTRY
 from chaos.breaks import place_of
 from raft import quorum
 from raft.configuration import halves
@@ -33,11 +30,11 @@ from raft.store.snapshots import SnapshotStore
 
 
 def from_the_zoo(name: str) -> Callable[[pytest.MonkeyPatch], None]:
-    """A deliberate bug that whole simulated clusters are run with, too (`chaos.breaks`)."""
+    """Return a mutation from `chaos.mutations`, which simulated clusters also run with."""
 
     def put_in_force(patch: pytest.MonkeyPatch) -> None:
-        owner, function = place_of(ZOO[name])
-        patch.setattr(owner, function, ZOO[name].replacement)
+        owner, function = place_of(REGISTRY[name])
+        patch.setattr(owner, function, REGISTRY[name].replacement)
 
     put_in_force.__name__ = name.replace("-", "_")
     return put_in_force
@@ -236,7 +233,7 @@ def piece_in_the_wrong_place(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotStore, "take", take)
 
 
-def piece_of_a_deposed_leader(patch: pytest.MonkeyPatch) -> None:
+def chunk_from_deposed_leader(patch: pytest.MonkeyPatch) -> None:
     """Whoever sends a piece of a snapshot is followed, in whatever term it says."""
 
     def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
@@ -267,7 +264,7 @@ BREAKS: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]] = {
     log_cut_before_the_snapshot_is_durable: ("disk-durability",),
     old_snapshot_installed: ("commit-monotonic",),
     piece_in_the_wrong_place: ("snapshot-intact",),
-    piece_of_a_deposed_leader: ("election-safety",),
+    chunk_from_deposed_leader: ("election-safety",),
     wiped_replica_keeps_its_id: ("term-persistence",),
     joint_quorum_counted_as_a_union: ("commit-by-quorum", "leader-completeness", "election-safety"),
     learner_counted: ("commit-by-quorum", "leader-completeness"),

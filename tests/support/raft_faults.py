@@ -26,7 +26,7 @@ FAULTS = (
 
 
 class SeededDice:
-    """`spread` 1 is uniform; a smaller one makes election time-outs nearly equal, so that votes are contested."""
+    """`spread` 1 is uniform; a smaller one makes election timeouts nearly equal, so that votes are contested."""
 
     def __init__(self, random: Random, spread: float = 1.0) -> None:
         self._random = random

@@ -267,7 +267,7 @@ class Invariants:
             raise Violation("commit-monotonic", f"{node} goes back from {self._commit_index[node]} to {snapshot.index}")
         for index in range(snapshot.index, disk.last_index + 1):
             if index > disk.base and index in self.committed and disk.holds(index, self.committed[index][0]):
-                raise Violation("committed-kept", f"{node} gives committed entry {index} up for {snapshot.index}")
+                raise Violation("commit-durability", f"{node} gives committed entry {index} up for {snapshot.index}")
         self._commit_index[node] = self._applied[node] = snapshot.index
 
     def state_is(self, node: str, index: int, digest: int) -> None:

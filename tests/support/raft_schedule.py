@@ -70,7 +70,7 @@ class World(Clients, Faults, Snapshots):
             "max_inflight_bytes": random.choice((100, 1 << 20)),
             "uncommitted_bytes_max": random.choice((300, 1 << 20, 1 << 20)),
             **self._snapshot_shape(),
-            "election_timeout_ns_max": 0 if seed % 4 == 0 else T_NS,  # patience makes for fewer elections
+            "election_timeout_ns_max": 0 if seed % 4 == 0 else T_NS,  # adaptive timeouts cause fewer elections
         }
         leases = Random(f"leases:{seed}")
         self._shape["lease_ns"] = leases.choice((0, 0, T_NS, 6 * T_NS))

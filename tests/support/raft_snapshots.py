@@ -118,7 +118,7 @@ class Snapshots:
         return {
             "snapshot_log_bytes": random.choice((500, 1 << 20)),
             "snapshot_chunk_bytes": random.choice((40, 150, 1 << 16)),
-            "keep_tail_entries": random.choice((0, 3, 20)),
+            "snapshot_catchup_entries": random.choice((0, 3, 20)),
         }
 
     def _start_snapshots(self, node: Node, config: CoreConfig) -> None:

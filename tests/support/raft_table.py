@@ -163,7 +163,7 @@ class Table:
         raise AssertionError("the table does not come to rest")
 
     def elect(self, name: str, among: Iterable[str] | None = None) -> None:
-        """Let all time-outs pass and `name` be the first to notice."""
+        """Let all timeouts pass and `name` be the first to notice."""
         self.now += 2 * T
         self.tick(name)
         self.settle(among)

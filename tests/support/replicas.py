@@ -140,7 +140,7 @@ class ReplicaCluster:
         return {
             "SKERRY_CLUSTER_NAME": "test",
             "SKERRY_REPLICA_ID": name,
-            "SKERRY_REPLICA_DIR": str(self.directory / name),
+            "SKERRY_REPLICA_DATA_DIR": str(self.directory / name),
             "SKERRY_REPLICA_LISTEN_LINKS": f"127.0.0.1:{self.link_ports[name]}",
             "SKERRY_REPLICA_LISTEN_API": f"127.0.0.1:{self.api_ports[name]}",
             "SKERRY_REPLICA_PEERS": peers,

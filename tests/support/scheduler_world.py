@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from scheduler import commands
-from scheduler.engine import draft, gpus
+from scheduler.engine import gpus
+from scheduler.engine.drafts import draft
 from scheduler.model import NO_GPUS, Capacity, Exit, Gpus, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.state import JobResult, NodeResult, PlanResult, State, StatusResult
 from scheduler.state.results import LossResult, PoolResult
@@ -38,7 +39,7 @@ def job(name: str = "web", **changes: Any) -> ResolvedJob:
         protocols=("TCP",) * len(ports) + ("UDP",) * len(udp) if udp else (),
         grace_s=changes.pop("grace_s", 5),
         on_disconnect=changes.pop("on_disconnect", "keep"),
-        run_s_max=changes.pop("run_s_max", 0),
+        active_deadline_s=changes.pop("active_deadline_s", 0),
     )
     values: dict[str, Any] = {
         "replicas": 1,

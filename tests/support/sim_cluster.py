@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 import structlog
-from sim_nodes import events_of, settings_for, trace_of
 
 from chaos.sim.effects import EffectStore
 from chaos.sim.host import Process
@@ -20,6 +19,7 @@ from chaos.sim.processes import Traits
 from chaos.sim.world import World
 from cluster.settings import ClusterSection, Config, LeaseSection, ReplicaSection, SecuritySection, TraceSection
 from scheduler.assembly import Replica
+from tests.support.sim_nodes import events_of, settings_for, trace_of
 
 REPLICAS = ("n1", "n2", "n3")
 LEASE_MS, DELTA_MS = 3_000, 500
@@ -30,13 +30,13 @@ def config_of(name: str) -> Config:
         cluster=ClusterSection(name="sim"),
         replica=ReplicaSection(
             id=name,
-            dir="data",
+            data_dir="data",
             listen_links=f"{name}:7100",
             listen_api=f"{name}:7200",
             peers={each: f"{each}:7100" for each in REPLICAS},
             api_peers={each: f"{each}:7200" for each in REPLICAS},
         ),
-        lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, delta_ms=DELTA_MS),
+        lease=LeaseSection(duration_ms=LEASE_MS, drift_ppm=1_000, fence_margin_ms=DELTA_MS),
         security=SecuritySection(link_token="t", api_token="t"),
         trace=TraceSection(dir="t"),
     )

@@ -27,11 +27,11 @@ def assignment(
     epoch: int = 10,
     on_disconnect: str = "keep",
     grace_s: int = 1,
-    run_s_max: int = 0,
+    active_deadline_s: int = 0,
 ) -> Assignment:
     words = command or ("/bin/sim-run", "forever", "0", "obeys", "alone", "lean", "quiet")
     limits = Limits(100, 1 << 20, 10)
-    work = Workload("web", "default", "service", words, {}, limits, (), grace_s, on_disconnect, run_s_max=run_s_max)
+    work = Workload("web", "default", "service", words, {}, limits, (), grace_s, on_disconnect, active_deadline_s=active_deadline_s)
     return Assignment(allocation, epoch, 1, work)
 
 

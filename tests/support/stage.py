@@ -1,7 +1,4 @@
-"""The stage of the transcripts: replicas, their disks and the mail between them, moved by one-line commands.
-
-Every command returns lines that tell what the production core decided.  One clock for all, in milliseconds; T is 100.
-"""
+"""Run transcripts: replicas, their disks and the messages between them, driven by one-line commands."""
 
 from __future__ import annotations
 
@@ -125,7 +122,7 @@ class Stage:
             store_id=place.store,
             peers=tuple(self.places),
             founds=place.founds,
-            **{**FIXED_T, "snapshot_chunk_bytes": 4, "keep_tail_entries": 0, **self.config},
+            **{**FIXED_T, "snapshot_chunk_bytes": 4, "snapshot_catchup_entries": 0, **self.config},
         )
         recovered = Recovered(place.hard, place.disk, place.base, place.newest)
         place.core = Core(config, recovered, FixedDice(int(name[1:])), self.now)
@@ -144,7 +141,7 @@ class Stage:
         self._step(name, Tick(self.now))
 
     def do_tick(self, name: str) -> None:
-        """`tick n1`: time comes to whatever the replica waits for next."""
+        """`tick n1`: advance the clock to the replica's next deadline."""
         self.now = max(self.now, self._core(name).next_deadline_ns())
         self._step(name, Tick(self.now))
 

@@ -1,7 +1,4 @@
-"""What a transcript says of effects, logs and configurations.
-
-Owns: one line for each kind of effect.  Must not know: commands.
-"""
+"""Format effects, logs and configurations for transcripts."""
 
 from __future__ import annotations
 
@@ -37,14 +34,14 @@ from raft.messages import Configuration
 
 
 def effect_shown(name: str, effect: Effect) -> str:
-    """One line about what a core decided."""
+    """Describe an effect in one line."""
     match effect:
         case RoleChanged(role=Role.LEADER, term=term, why=why):
             return f"{name} leads term {term}: {why}"
         case RoleChanged(role=role, term=term, leader=leader, why=why):
             return f"{name} {role}{f' of {leader}' if leader else ''}, term {term}: {why}"
         case TimeoutChanged(waits=waits, timeout_ns=timeout_ns, why=why):
-            return f"{name} {waits} time-out is {timeout_ns // 1_000_000} ms: {why}"
+            return f"{name} {waits} timeout is {timeout_ns // 1_000_000} ms: {why}"
         case SlowDisks(disks=disks):
             return f"{name} slow disks: {', '.join([disk for disk, _ in disks]) or 'none'}"
         case VoteCast(term=term, candidate=candidate):
@@ -56,16 +53,16 @@ def effect_shown(name: str, effect: Effect) -> str:
         case ProposalAppended(id=call, term=term, index=index):
             return f"{name} proposal {call} is {index}@{term}"
         case ProposalRefused(id=call, code=code, leader=leader):
-            return f"{name} proposal {call} refused: {code}{f', {leader} leads' if leader else ''}"
+            return f"{name} proposal {call} rejected: {code}{f', {leader} leads' if leader else ''}"
         case ReadReady(id=read, index=index, by_lease=by_lease):
             return f"{name} read {read} may be answered at index {index}{', by lease' if by_lease else ''}"
         case ReadRefused(id=read, code=code, leader=leader):
-            return f"{name} read {read} refused: {code}{f', {leader} leads' if leader else ''}"
+            return f"{name} read {read} rejected: {code}{f', {leader} leads' if leader else ''}"
         case Reconfigured(index=index, configuration=configuration):
             text = configuration_shown(configuration) if configuration else "none"
             return f"{name} configuration of entry {index}: {text}"
         case Installed(base=base):
-            return f"{name} its log begins behind {base.index}@{base.term}, durably"
+            return f"{name} its log now starts after {base.index}@{base.term} on disk"
         case Diverged(index=index, digest=digest, agreed=agreed, holders=holders):
             return f"{name} its state at {index} is {digest}; {' and '.join(holders)} have {agreed}: it diverged"
         case Split(index=index, digests=digests) if digests:
@@ -73,30 +70,30 @@ def effect_shown(name: str, effect: Effect) -> str:
         case Split(index=index):
             return f"{name} a majority agrees at {index}"
         case TakeSnapshot(after=after):
-            return f"{name} wants a snapshot of more than {after}"
+            return f"{name} wants a snapshot after {after}"
         case TakeDigest(index=index):
             return f"{name} wants the digest of its state at {index}"
         case HandedOver(id=call, leader=leader):
-            return f"{name} hand-over {call} is done: {leader} leads"
+            return f"{name} transfer {call} is done: {leader} leads"
         case HandOverRefused(id=call, code=code):
-            return f"{name} hand-over {call} refused: {code}"
+            return f"{name} transfer {call} rejected: {code}"
         case MembersChanged(id=call, index=index):
-            return f"{name} change {call} of members is done since entry {index}"
+            return f"{name} membership change {call} is done at entry {index}"
         case ChangeRefused(id=call, code=code, why=why):
-            return f"{name} change {call} of members refused: {code}{f', {why}' if why else ''}"
+            return f"{name} membership change {call} rejected: {code}{f', {why}' if why else ''}"
         case _:
-            raise AssertionError(f"an effect without words: {effect}")
+            raise AssertionError(f"no description for effect: {effect}")
 
 
 def written(write: Persist) -> str:
     parts = []
     if write.base is not None:
-        parts.append(f"a log that begins behind {write.base.index}@{write.base.term}")
+        parts.append(f"a log that starts after {write.base.index}@{write.base.term}")
     if write.hard_state is not None:
         vote = f", vote {write.hard_state.voted_for}" if write.hard_state.voted_for else ""
         parts.append(f"term {write.hard_state.term}{vote}")
     parts += [entry_told(entry) for entry in write.entries]
-    return "; ".join(parts) or "the suffix is cut off"
+    return "; ".join(parts) or "the suffix is truncated"
 
 
 def span(first: int, last: int) -> str:
@@ -123,7 +120,7 @@ def configuration_shown(configuration: Configuration) -> str:
 
     parts = [f"voters {named(configuration.voters)}"]
     if configuration.outgoing:
-        parts.append(f"and of before {named(configuration.outgoing)}")
+        parts.append(f"outgoing {named(configuration.outgoing)}")
     if configuration.learners:
         parts.append(f"learners {named(configuration.learners)}")
     if awaited := [name for name in sorted(configuration.addresses) if name not in members(configuration)]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from scheduler.state import State
+from scheduler.state.jobs import JobRecord
 
 
 def whole(state: State) -> dict[str, Any]:
@@ -46,17 +47,18 @@ def _shown(state: State, job: str) -> Any:
     return shown
 
 
-def _job(record: Any) -> dict[str, Any]:
+def _job(record: JobRecord) -> dict[str, Any]:
     newest = record.newest.tolist()
     while newest and newest[-1] == -1 and len(newest) > record.replicas:
         newest.pop()
     plain = (
-        "number", "id", "version", "shape_version", "submitted_index", "stopped", "spec", "requests", "standing",
+        "number", "id", "version", "revision_start", "submitted_index", "stopped", "spec", "requests",
         "live",
     )  # fmt: skip
     return {
         **{name: getattr(record, name) for name in plain},
         "replicas": (record.replicas, record.need, record.ports, record.policy),
+        "status": record.standing,
         "newest": newest,
         "per_node": dict(sorted(record.per_node.items())),
         "waiting": sorted([*record.waiting.ready(), *record.waiting.later()]),

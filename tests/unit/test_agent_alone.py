@@ -1,4 +1,4 @@
-"""A cancellation is never lost in work that fails at the same moment."""
+"""`run_in_task` never loses a cancellation, even if the task fails at the same moment."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def round_that_fails_when_cancelled() -> None:
         raise Lost from None
 
 
-async def test_a_loop_that_goes_on_after_failures_ends_when_it_is_cancelled() -> None:
+async def test_retry_loop_exits_when_cancelled() -> None:
     rounds = 0
 
     async def loop() -> None:
@@ -46,7 +46,7 @@ async def test_a_loop_that_goes_on_after_failures_ends_when_it_is_cancelled() ->
     assert (task.cancelled(), rounds) == (True, 1)
 
 
-async def test_results_and_failures_come_through() -> None:
+async def test_results_and_exceptions_propagate() -> None:
     async def answer(value: int) -> int:
         if value < 0:
             raise Lost
@@ -57,7 +57,7 @@ async def test_results_and_failures_come_through() -> None:
         await alone(answer(-1))
 
 
-async def test_a_cancellation_in_the_moment_of_the_end_counts() -> None:
+async def test_cancellation_at_the_moment_of_completion_is_not_lost() -> None:
     async def quick() -> int:
         return 1
 

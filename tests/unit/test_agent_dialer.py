@@ -1,4 +1,4 @@
-"""Whom an agent dials next, when, and when it gives up."""
+"""Which replica the agent dials next, its backoff, and when it gives up."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_agents_do_not_all_begin_with_the_same_replica():
     assert {rotation(seed=seed).address for seed in range(30)} == set(THREE)
 
 
-def test_pauses_grow_over_rounds_up_to_a_bound_and_begin_again_after_a_confirmed_session():
+def test_backoff_grows_per_round_up_to_a_cap_and_resets_after_a_confirmed_heartbeat():
     one = rotation()
     first = [one.failed(fatal=False) for _ in THREE]
     assert all(0.5 * PAUSE_FIRST_S <= pause <= PAUSE_FIRST_S for pause in first)
@@ -40,7 +40,7 @@ def test_pauses_grow_over_rounds_up_to_a_bound_and_begin_again_after_a_confirmed
     assert one.failed(fatal=False) <= PAUSE_FIRST_S
 
 
-def test_a_session_without_a_confirmed_heartbeat_does_not_shorten_the_pauses():
+def test_session_without_a_confirmed_heartbeat_does_not_reset_the_backoff():
     one = rotation()
     for _ in range(30):
         one.failed(fatal=False)
@@ -48,7 +48,7 @@ def test_a_session_without_a_confirmed_heartbeat_does_not_shorten_the_pauses():
     assert one.failed(fatal=False) >= 0.5 * PAUSE_MAX_S
 
 
-def test_refusals_by_everyone_who_answers_are_hopeless_after_whole_rounds_only():
+def test_gives_up_only_after_whole_rounds_of_fatal_rejections():
     one = rotation()
     for _ in range(ROUNDS_REFUSED_MAX * len(THREE) - 1):
         one.failed(fatal=True)
@@ -57,7 +57,7 @@ def test_refusals_by_everyone_who_answers_are_hopeless_after_whole_rounds_only()
     assert one.hopeless
 
 
-def test_refusals_never_end_an_agent_that_was_accepted_once():
+def test_never_gives_up_after_being_accepted_once():
     one = rotation()
     one.accepted("n1")
     for _ in range(50):
@@ -66,7 +66,7 @@ def test_refusals_never_end_an_agent_that_was_accepted_once():
 
 
 @given(st.lists(st.sampled_from(["lost", "refused", "accepted", "confirmed"]), max_size=80), st.integers(0, 99))
-def test_pauses_stay_within_bounds_whatever_happens(script, seed):
+def test_backoff_always_stays_within_bounds(script, seed):
     one = rotation(seed=seed)
     for step in script:
         if step in ("lost", "refused"):
@@ -78,7 +78,7 @@ def test_pauses_stay_within_bounds_whatever_happens(script, seed):
         assert one.address in THREE
 
 
-def test_replicas_that_joined_later_get_their_turn_until_they_are_gone():
+def test_added_replicas_are_dialed_until_they_are_removed():
     one = rotation()
     one.learn(("n4:1", "n2:1"))
     dialled = []

@@ -1,4 +1,4 @@
-"""What a machine offers, and what its workloads use."""
+"""Capacity detection and resource usage totals."""
 
 from __future__ import annotations
 
@@ -28,18 +28,18 @@ def machine(tmp_path: Path, **files: str) -> tuple[Path, Path]:
     return tmp_path / "proc", tmp_path / "sys"
 
 
-def test_a_machine_without_limits_offers_itself_less_what_the_system_keeps(tmp_path):
+def test_capacity_is_the_machine_minus_the_system_reserve(tmp_path):
     proc, sys = machine(tmp_path)
     got = inventory.capacity(storage_bytes=9, proc=proc, sys=sys)
     assert got == Capacity(len(os.sched_getaffinity(0)) * 1000, 1_024_000_000 * 19 // 20, 16384, 9)
 
 
-def test_limits_of_the_own_control_group_count(tmp_path):
+def test_cgroup_v2_limits_cap_the_capacity(tmp_path):
     proc, sys = machine(tmp_path, **{"cpu.max": "50000 100000", "memory.max": "104857600", "pids.max": "100"})
     assert inventory.capacity(storage_bytes=9, proc=proc, sys=sys) == Capacity(500, 104857600 * 19 // 20, 50, 9)
 
 
-def test_limits_of_version_one_count_too(tmp_path):
+def test_cgroup_v1_limits_cap_the_capacity(tmp_path):
     proc, sys = machine(
         tmp_path, **{
             "cpu/cpu.cfs_quota_us": "25000", "cpu/cpu.cfs_period_us": "100000",
@@ -49,7 +49,7 @@ def test_limits_of_version_one_count_too(tmp_path):
     assert inventory.capacity(storage_bytes=9, proc=proc, sys=sys) == Capacity(250, 104857600 * 19 // 20, 16384, 9)
 
 
-def test_configuration_overrides_each_number_alone(tmp_path):
+def test_configuration_overrides_each_value_independently(tmp_path):
     proc, sys = machine(tmp_path)
     got = inventory.capacity(cpu_millicores=1500, pids=7, proc=proc, sys=sys)
     assert (got.cpu_millicores, got.memory_bytes, got.pids) == (1500, 1_024_000_000 * 19 // 20, 7)

@@ -1,4 +1,4 @@
-"""The agent's arithmetic of leases."""
+"""The agent's lease deadline, heartbeat timing and trace sampling."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ def test_the_deadline_counts_from_the_send() -> None:
         (0, (1.0, 0.0), (1.0, lease.CONFIRM_TIMEOUT_S)),
     ],
 )
-def test_renewals_come_several_times_a_lease_and_patience_is_a_third_of_it(
+def test_several_heartbeats_per_lease_and_timeout_of_a_third(
     lease_ms: int, configured: tuple[float, float], pace: tuple[float, float]
 ) -> None:
     assert lease.pace(lease_ms, *configured) == pytest.approx(pace)
 
 
-def test_the_trace_hears_of_each_grant_and_a_sample_of_renewals() -> None:
+def test_every_grant_and_a_sample_of_renewals_is_traced() -> None:
     log = lease.LeaseLog(3)
     heard = [log.confirmed(at * S, (at + 10) * S, 1) for at in range(8)]
     assert heard == ["grant", "", "", "renew", "", "", "renew", ""]

@@ -1,4 +1,4 @@
-"""Workload output by cursor: any way of reading in pieces gives the same lines."""
+"""Reading and following workload logs by cursor."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def texts(reply) -> list[str]:
     return [line.text for line in reply.lines]
 
 
-def test_lines_of_an_ended_attempt_come_once_and_then_it_is_ended(node):
+def test_exited_attempt_returns_its_lines_once_and_then_ends(node):
     node.write(b"one\ntwo\nlast without newline")
     reply = node.read(lines_max=2)
     assert (texts(reply), reply.ended, reply.error) == (["one", "two"], False, "")
@@ -56,7 +56,7 @@ def test_lines_of_an_ended_attempt_come_once_and_then_it_is_ended(node):
     assert texts(node.read(rest.cursor)) == []
 
 
-def test_an_answer_says_whether_all_that_was_written_is_read(node):
+def test_reply_says_whether_the_reader_has_caught_up(node):
     node.live = (5,)
     node.write(b"one\ntwo\nthr")
     first = node.read(lines_max=1)
@@ -65,7 +65,7 @@ def test_an_answer_says_whether_all_that_was_written_is_read(node):
     assert (texts(rest), rest.current, rest.ended) == (["two"], True, False)
 
 
-def test_a_partial_line_waits_for_its_end_while_the_workload_lives(node):
+def test_partial_line_is_held_back_while_the_workload_runs(node):
     node.live = (5,)
     node.write(b"done\nhalf a l")
     reply = node.read()
@@ -87,7 +87,7 @@ def test_both_streams_get_their_share_of_a_small_answer(node):
     assert count == 100
 
 
-def test_a_file_cut_short_or_replaced_is_read_from_its_beginning(node):
+def test_truncated_or_replaced_file_is_read_from_the_start(node):
     node.live = (5,)
     node.write(b"old line\n" * 3)
     reply = node.read()
@@ -101,7 +101,7 @@ def test_a_file_cut_short_or_replaced_is_read_from_its_beginning(node):
     assert texts(node.read(after_cut.cursor)) == ["other file, longer than the first"]
 
 
-def test_what_was_punched_out_is_skipped_up_to_the_next_whole_line(node):
+def test_punched_hole_is_skipped_up_to_the_next_whole_line(node):
     block = 4096
     node.live = (5,)
     path = node.file()
@@ -116,7 +116,7 @@ def test_what_was_punched_out_is_skipped_up_to_the_next_whole_line(node):
     assert texts(node.read(reply.cursor)) == ["more"]
 
 
-def test_a_newer_attempt_follows_the_exhausted_one_and_reading_begins_with_the_newest(node):
+def test_reading_starts_at_the_newest_attempt_and_continues_into_later_ones(node):
     node.write(b"first life\n", epoch=5)
     cursor = node.read().cursor
     node.write(b"second life\n", epoch=9)
@@ -168,19 +168,19 @@ def test_a_bad_request_is_answered_with_its_code(node, allocation, cursor, error
     assert (reply.id, reply.error, reply.ended) == (7, error, True)
 
 
-def test_what_is_not_a_regular_file_is_not_read(node):
+def test_non_regular_file_is_not_read(node):
     node.file().symlink_to("/etc/hostname")
     os.mkfifo(node.file("stderr"))
     reply = node.read()
     assert (reply.lines, reply.ended) == ((), True)
 
 
-def test_bytes_that_are_no_text_are_replaced_and_never_fail(node):
+def test_invalid_utf8_is_replaced(node):
     node.write(b"\xff\xfe ok\r\n")
     assert texts(node.read()) == ["\ufffd\ufffd ok"]
 
 
-def test_a_line_without_end_comes_in_pieces_cut_between_characters(node):
+def test_overlong_line_is_split_at_character_boundaries(node):
     node.live = (5,)
     node.write("ä".encode() * LINE_BYTES_MAX)
     reply = node.read()
@@ -189,7 +189,7 @@ def test_a_line_without_end_comes_in_pieces_cut_between_characters(node):
 
 
 @given(st.integers(0, 10**18), *([st.integers(0, 10**18)] * 4))
-def test_a_cursor_survives_its_text(epoch, a, b, c, d):
+def test_cursor_round_trips_through_text(epoch, a, b, c, d):
     cursor = Cursor(epoch, (Place(a, b), Place(c, d)))
     assert cursor_from(cursor_text(cursor)) == cursor
 

@@ -1,4 +1,4 @@
-"""An agent's labels and taints, from its configuration to its hello."""
+"""An agent's labels, taints, pool and resources, from its configuration to its hello."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from scheduler.session import AgentHello, Frame, decode_frame, encode_frame
 
 BASE = {
     "agent.id": "a1",
-    "agent.dir": "a1",
+    "agent.data_dir": "a1",
     "agent.replicas": "127.0.0.1:7100",
     "security.link_token": "t" * 32,
 }
@@ -54,13 +54,13 @@ def test_storage_and_named_resources_are_read_too(tmp_path: Path) -> None:
         ("resources", "fpga=1"), ("resources", "x.io/a=0"), ("resources", "x.io/a=many"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_offered_is_refused_with_its_origin(key: str, value: str) -> None:
+def test_invalid_setting_is_rejected_with_its_origin(key: str, value: str) -> None:
     with pytest.raises(ConfigError, match=f"agent.{key}") as caught:
         settings(**{key: value})
     assert caught.value.hint
 
 
-def test_a_hello_of_an_older_agent_has_neither() -> None:
+def test_hello_from_an_older_agent_has_no_labels_or_taints() -> None:
     from scheduler.model import Capacity
 
     hello = AgentHello(1, "a1", "i1", "b1", "", Capacity(1, 1, 1), "full", "", "127.0.0.1")

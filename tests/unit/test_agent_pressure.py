@@ -1,4 +1,4 @@
-"""A full disk keeps new work away, and for a while after there is room again."""
+"""The disk-pressure taint, and garbage collection of exited attempts' files."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ MIB = 1 << 20
         (20 * MIB, MIB - 1, 9, True),
     ],
 )
-def test_a_disk_is_full_without_room_or_without_names(monkeypatch, tmp_path, size, free, names, full):
+def test_disk_is_full_without_free_space_or_inodes(monkeypatch, tmp_path, size, free, names, full):
     disk = SimpleNamespace(f_frsize=1, f_blocks=size, f_bavail=free, f_files=10, f_favail=names)
     monkeypatch.setattr(os, "statvfs", {tmp_path: disk}.__getitem__)
     assert is_full(tmp_path) is full
 
 
-def test_a_file_system_that_does_not_count_names_has_enough(monkeypatch, tmp_path):
+def test_file_system_without_inode_counts_is_not_full(monkeypatch, tmp_path):
     disk = SimpleNamespace(f_frsize=4096, f_blocks=1 << 20, f_bavail=1 << 19, f_files=0, f_favail=0)
     monkeypatch.setattr(os, "statvfs", {tmp_path: disk}.__getitem__)
     assert not is_full(tmp_path)
 
 
-def test_a_directory_that_is_gone_has_no_room(tmp_path):
+def test_missing_directory_counts_as_full(tmp_path):
     assert is_full(tmp_path / "gone")
 
 

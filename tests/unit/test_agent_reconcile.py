@@ -86,7 +86,7 @@ def test_a_lower_index_or_generation_is_ignored():
     assert started(core.desired(desired(5, assignment(), generation=3))) == [("default/web.0", 10)]
 
 
-def test_only_the_stop_order_of_the_very_epoch_stops():
+def test_stop_order_applies_only_to_its_exact_epoch():
     core = Reconciler()
     core.desired(desired(11, assignment()))
     core.observed(running())
@@ -107,7 +107,7 @@ def test_a_stop_order_in_the_same_set_prevents_the_start():
     assert core.desired(desired(22, assignment(), stops=(stop(),))) == ()
 
 
-def test_a_conclusion_of_the_agent_carries_a_higher_sequence_than_anything_seen():
+def test_agent_generated_report_has_the_highest_sequence():
     core = Reconciler()
     core.adopted([running("default/old.0", 3, sequence=70)], sequence=99)
     core.desired(desired(21, stops=(stop(),)))
@@ -132,7 +132,7 @@ def test_an_older_epoch_never_starts_beside_or_after_a_newer_one():
     assert started(core.desired(desired(31, assignment(epoch=10)))) == []
 
 
-def test_an_ended_attempt_stays_ended_after_its_exit_is_committed_and_an_older_set_repeats_it():
+def test_stale_set_does_not_restart_an_attempt_whose_exit_is_committed():
     core = Reconciler()
     core.desired(desired(11, assignment()))
     core.observed(running())
@@ -153,7 +153,7 @@ def test_an_attempt_whose_exit_is_committed_is_neither_stopped_nor_reported_agai
     assert core.observed(exited()) == (), "an event that was on its way"
 
 
-def test_what_runs_is_not_over_once_it_is_known_to_run():
+def test_committed_running_report_does_not_end_the_attempt():
     core = Reconciler()
     core.desired(desired(11, assignment()))
     core.observed(running())
@@ -166,7 +166,7 @@ def part(index: int, *assignments: Assignment, more: bool) -> Desired:
     return Desired(0, index, assignments, (), more=more)
 
 
-def test_a_set_in_parts_is_one_set():
+def test_paged_set_is_treated_as_one_set():
     core = Reconciler()
     one, two = assignment("default/a.0", 3), assignment("default/b.0", 4)
     assert started(core.desired(part(30, one, more=True))) == [("default/a.0", 3)]
@@ -180,7 +180,7 @@ def test_a_set_in_parts_is_one_set():
     assert core.unknown() == (("default/ghost.0", 2),)
 
 
-def test_an_attempt_that_ended_is_not_started_again_by_the_part_that_names_it_last():
+def test_exited_attempt_is_not_restarted_by_the_last_page():
     core = Reconciler()
     both = assignment("default/a.0", 3), assignment("default/b.0", 4)
     core.desired(desired(30, *both))
@@ -200,7 +200,7 @@ def test_a_set_that_follows_an_unfinished_one_replaces_it():
     assert core.unknown() == (("default/a.0", 3),)
 
 
-def test_what_runs_but_is_in_no_set_is_told_and_not_touched():
+def test_unlisted_workload_is_reported_but_not_stopped():
     core = Reconciler()
     adoption = core.adopted([running("default/ghost.0", 4), running("default/future.0", 40, 2)], sequence=2)
     assert stopped(adoption) == []
@@ -238,7 +238,7 @@ def test_a_workload_that_a_new_sandboxer_cannot_find_is_lost_and_never_started_a
     assert started(actions) == []
 
 
-def test_orders_in_flight_are_given_again_to_the_next_connection():
+def test_in_flight_requests_are_reissued_after_reconnecting():
     core = Reconciler()
     core.desired(desired(11, assignment("default/new.0", 11), assignment()))
     core.observed(running())
@@ -364,7 +364,7 @@ def test_starts_carry_the_registration_of_the_newest_set():
     assert reconciler.plan() == (), "a set that no longer names it does not start it"
 
 
-def test_of_what_the_cluster_is_unsure_only_what_is_known_here_is_told():
+def test_only_known_unsure_attempts_are_reported():
     reconciler = Reconciler()
     reconciler.desired(desired(10, assignment()))
     unsure = (("default/web.0", 10), ("default/web.1", 11))
@@ -373,7 +373,7 @@ def test_of_what_the_cluster_is_unsure_only_what_is_known_here_is_told():
     assert reports(reconciler.desired(Desired(0, 12, (assignment(),), (), 0, unsure))) == [running()]
 
 
-def test_a_newer_generation_is_told_all_that_an_earlier_one_had_committed():
+def test_newer_generation_gets_committed_reports_again():
     core = Reconciler()
     lives, ended = assignment("default/web.1", 11), assignment()
     core.desired(desired(12, lives, ended, generation=1))
@@ -388,7 +388,7 @@ def test_a_newer_generation_is_told_all_that_an_earlier_one_had_committed():
     assert core.desired(desired(5002, lives, ended, generation=2)) == (), "once"
 
 
-def test_how_an_attempt_ended_is_kept_from_a_sandboxer_that_did_not_live_to_write_it_down():
+def test_exit_status_is_kept_if_the_sandboxer_died_before_journaling_it():
     core = Reconciler()
     ended = AllocationStatus("default/a.0", 4, 7, "exited", 9, "/a", Exit(3, None, ExitReason.EXITED, True))
     lost = AllocationStatus("default/a.0", 4, 1, "exited", 9, "/a", Exit(None, None, ExitReason.LOST, False))

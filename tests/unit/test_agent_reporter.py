@@ -17,7 +17,7 @@ def ask(reporter: Reporter, now_s: float = 0.0, known_index: int = 9, unknown=()
     return reporter.next(now_s, known_index=known_index, unknown=unknown)
 
 
-def test_nothing_to_say_is_no_status():
+def test_empty_queue_yields_no_status():
     assert ask(Reporter()) is None
 
 
@@ -43,7 +43,7 @@ def test_a_new_session_gets_the_status_in_flight_at_once():
     assert ask(reporter, 0.1) == first
 
 
-def test_another_sandboxer_begins_with_an_empty_queue_and_a_new_number():
+def test_sandboxer_change_clears_the_queue_and_uses_a_new_number():
     reporter = Reporter()
     reporter.add(status(8))
     old = ask(reporter)
@@ -57,7 +57,7 @@ def test_another_sandboxer_begins_with_an_empty_queue_and_a_new_number():
     assert reporter.committed(new.number) == (status(1),)
 
 
-def test_a_burst_is_cut_into_statuses_in_order():
+def test_burst_is_split_into_ordered_batches():
     reporter = Reporter()
     everything = [status(n) for n in range(REPORTS_MAX * 2 + 1)]
     for report in everything:
@@ -69,7 +69,7 @@ def test_a_burst_is_cut_into_statuses_in_order():
     assert reporter.outstanding == 0
 
 
-def test_unknown_workloads_are_told_once_per_known_index():
+def test_unknown_workloads_are_reported_once_per_known_index():
     reporter = Reporter()
     ghost = (("default/ghost.0", 3),)
     first = ask(reporter, unknown=ghost)
@@ -83,7 +83,7 @@ def test_unknown_workloads_are_told_once_per_known_index():
     assert ask(reporter, known_index=12, unknown=ghost).unknown == ghost, "the next replica may not have heard of it"
 
 
-def test_due_in_says_when_to_repeat():
+def test_due_in_returns_the_time_until_resend():
     reporter = Reporter()
     assert reporter.due_in(0.0) is None
     reporter.add(status(1))
@@ -120,7 +120,7 @@ def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
     assert committed == added
 
 
-def test_who_waits_for_as_long_as_told_gets_the_status_then(monkeypatch):
+def test_status_is_resent_after_waiting_exactly_due_in(monkeypatch):
     monkeypatch.setattr("agents.reporter.RESEND_S", 0.2)
     for tenth in range(200):
         reporter, now_s = Reporter(), tenth / 10

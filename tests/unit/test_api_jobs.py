@@ -1,4 +1,4 @@
-"""The API of jobs, on a replica that lags behind."""
+"""The job endpoints on a replica that lags behind the leader."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def submit(to: Jobs, **changes: Any) -> Acknowledged:
 
 
 @pytest.mark.parametrize(("schedule", "word"), [({}, "pending"), ({"schedule": "@daily"}, "scheduled")])
-def test_a_submission_is_not_answered_with_what_the_job_was_before(schedule: dict[str, str], word: str) -> None:
+def test_submit_does_not_report_the_previous_job_state(schedule: dict[str, str], word: str) -> None:
     world = World("a1")
     world.submit(job())
     world.stop()
     assert submit(jobs(world), **schedule).state == word
 
 
-def test_a_batch_that_has_ended_and_is_submitted_unchanged_is_not_said_to_be_pending() -> None:
+def test_resubmitting_a_finished_batch_unchanged_does_not_report_pending() -> None:
     world = World("a1")
     world.submit(job(kind="batch"))
     world.schedule()
@@ -60,7 +60,7 @@ def test_a_batch_that_has_ended_and_is_submitted_unchanged_is_not_said_to_be_pen
 
 
 @pytest.mark.parametrize("pool", ["default", "batch"])
-def test_what_fits_no_node_is_refused_by_a_replica_that_knows_of_none_yet(pool: str) -> None:
+def test_infeasible_job_is_rejected_by_a_replica_that_knows_no_nodes_yet(pool: str) -> None:
     world = World() if pool == "default" else World("a1")
     world.overcommit(pool, cpu=100)
     large = {"pool": pool, "resources": {"requests": {"cpu": 1000}}}
@@ -69,7 +69,7 @@ def test_what_fits_no_node_is_refused_by_a_replica_that_knows_of_none_yet(pool: 
         submit(jobs(world, lambda: world.register("late", pool=pool)), **large)
 
 
-def test_going_back_ends_the_canaries_of_the_revision_that_is_left() -> None:
+def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
     world, canary = World("a1"), "default/web.0"
     for version in ("1", "2"):
         world.submit(job(replicas=2, env={"V": version}, update=Update(unavailable_max=1, canary=1)))
@@ -98,7 +98,7 @@ def test_going_back_ends_the_canaries_of_the_revision_that_is_left() -> None:
 
 def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world = World("a1")
-    world.submit(job(kind="batch", timetable=Timetable("* * * * *", "UTC")))
+    world.submit(job(kind="batch", cron=Timetable("* * * * *", "UTC")))
     world.apply(StartRuns((Run("default/web", 1, world.now_ms + 60_000),), 60_000))
     world.schedule()
     world.runs("default/web.0")

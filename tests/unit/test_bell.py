@@ -1,4 +1,4 @@
-"""Waiting for a bell: rung, rung before, not rung, cancelled."""
+"""`Wakeup`: waking, timeouts and cancellation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cluster.bell import Bell
 from tests.support.virtual_loop import run_virtually
 
 
-def test_a_ring_wakes_the_waiter_at_once():
+def test_set_wakes_the_waiter_immediately():
     async def main() -> tuple[bool, float]:
         bell, loop = Bell(), asyncio.get_running_loop()
         loop.call_later(0.5, bell.ring)
@@ -21,7 +21,7 @@ def test_a_ring_wakes_the_waiter_at_once():
     assert at_s == pytest.approx(0.5, abs=0.001)
 
 
-def test_a_wait_without_a_ring_ends_after_its_time():
+def test_wait_times_out_without_set():
     async def main() -> tuple[bool, float]:
         return await Bell().wait(3), asyncio.get_running_loop().time()
 
@@ -30,7 +30,7 @@ def test_a_wait_without_a_ring_ends_after_its_time():
     assert at_s == pytest.approx(3, abs=0.01)
 
 
-def test_a_ring_that_nobody_heard_counts_for_the_next_wait_and_only_for_that():
+def test_set_without_a_waiter_ends_only_the_next_wait():
     async def main() -> list[bool]:
         bell = Bell()
         bell.ring()
@@ -40,7 +40,7 @@ def test_a_ring_that_nobody_heard_counts_for_the_next_wait_and_only_for_that():
     assert run_virtually(main()) == [True, False]
 
 
-def test_a_cancelled_wait_leaves_the_bell_usable():
+def test_cancelled_wait_leaves_the_wakeup_usable():
     async def main() -> bool:
         bell = Bell()
         waiting = asyncio.ensure_future(bell.wait(10))
@@ -54,7 +54,7 @@ def test_a_cancelled_wait_leaves_the_bell_usable():
     assert run_virtually(main())
 
 
-def test_a_wait_without_a_time_lasts_until_the_ring():
+def test_wait_without_timeout_lasts_until_set():
     async def main() -> tuple[bool, float]:
         bell, loop = Bell(), asyncio.get_running_loop()
         loop.call_later(86_400, bell.ring)

@@ -1,4 +1,4 @@
-"""`skerry bench openb`: lists read with care, replays that repeat, and the published experiments beside it."""
+"""The openb benchmark: list parsing, reproducible replays and published results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from scheduler.engine.drafts import Draft, Drafter
 from skerry.bench_openb import POLICIES, arrivals, replay
-from skerry.cli import root
+from skerry.cli.bench import main
 from skerry.openb_lists import read_lists
 
 NODES = "sn,cpu_milli,memory_mib,gpu,model\n" + "".join(f"n{i},16000,65536,{i % 3 + 1},T4\n" for i in range(12))
@@ -28,14 +28,14 @@ def files(tmp_path: Path) -> tuple[Path, Path]:
 
 
 def asked(files: tuple[Path, Path], *more: str) -> list[str]:
-    return ["bench", "openb", "--nodes", str(files[0]), "--pods", str(files[1]), *more]
+    return ["openb", "--nodes", str(files[0]), "--pods", str(files[1]), *more]
 
 
 @pytest.mark.parametrize("policy", POLICIES)
 def test_each_policy_gives_its_figures(
     files: tuple[Path, Path], policy: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert root.run(asked(files, "--policy", policy, "--seeds", "2", "-o", "json")) == 0
+    assert main(asked(files, "--policy", policy, "--seeds", "2", "-o", "json")) == 0
     result = json.loads(capsys.readouterr().out)
     assert (result["nodes"], result["gpus"], result["seeds"]) == (12, 24, 2)
     assert 70 < result["gpu_allocation_percent"]["mean"] <= 100
@@ -43,7 +43,7 @@ def test_each_policy_gives_its_figures(
     assert result["published"]["gpu_allocation_percent"]["fgd"] == 95.39
 
 
-def test_a_seed_is_the_same_run_and_another_seed_is_not(files: tuple[Path, Path]) -> None:
+def test_replay_depends_only_on_the_seed(files: tuple[Path, Path]) -> None:
     lists = read_lists(*files)
     runs = [replay(lists, "spread", seed) for seed in (3, 3, 4)]
     assert [{**run, "replay_cpu_s": 0} for run in runs[:1]] == [{**run, "replay_cpu_s": 0} for run in runs[1:2]]
@@ -76,7 +76,7 @@ def test_a_bad_list_is_refused_with_its_line(
     files: tuple[Path, Path], which: int, text: str, words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files[which].write_bytes(text.encode("latin-1"))
-    assert root.run(asked(files)) == 2
+    assert main(asked(files)) == 2
     said = capsys.readouterr().err
     assert words in said
     assert "hint:" in said
@@ -85,8 +85,8 @@ def test_a_bad_list_is_refused_with_its_line(
 def test_files_and_policies_that_do_not_exist_are_named(
     files: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert root.run(asked((files[0], Path("/nowhere.csv")))) == 2
-    assert root.run(asked(files, "--policy", "best")) == 2
+    assert main(asked((files[0], Path("/nowhere.csv")))) == 2
+    assert main(asked(files, "--policy", "best")) == 2
     said = capsys.readouterr().err
     assert "/nowhere.csv cannot be read" in said
     assert "fragmentation" in said
@@ -106,4 +106,4 @@ def test_only_the_production_planner_places_tasks(files: tuple[Path, Path], monk
 
 def test_node_rejected_by_the_scheduler_is_a_usage_error(files: tuple[Path, Path]) -> None:
     files[0].write_text(NODES + "n,1000,1000,1,not a label\n")
-    assert root.run(asked(files)) == 2
+    assert main(asked(files)) == 2

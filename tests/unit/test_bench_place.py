@@ -5,7 +5,7 @@ from __future__ import annotations
 from skerry.bench_place import markdown_table, run_bench
 
 
-def test_every_figure_is_there_and_makes_sense() -> None:
+def test_small_run_reports_plausible_figures() -> None:
     found = run_bench(nodes=60, allocations=1000, classes=20, runs=1, say=lambda _: None)
     results = {name: value["median"] for name, value in found["results"].items()}
     assert {"placements_per_s", "p50_ms", "p99_ms", "memory_mb", "flatness"} <= set(results)

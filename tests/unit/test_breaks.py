@@ -19,7 +19,7 @@ from skerry.errors import UsageError
 
 @pytest.fixture
 def unbroken() -> Iterator[None]:
-    """Puts production back in force."""
+    """Restore the production functions."""
     originals = {name: _production(name) for name in BREAKS}
     yield
     for name, function in originals.items():
@@ -32,25 +32,25 @@ def _production(name: str):
 
 
 @pytest.mark.parametrize("name", sorted(BREAKS))
-def test_a_break_takes_the_place_of_one_production_function_of_the_same_parameters(name):
+def test_mutation_has_the_signature_of_the_function_it_replaces(name):
     production, replacement = _production(name), BREAKS[name].replacement
     assert production is not replacement
     assert list(inspect.signature(production).parameters) == list(inspect.signature(replacement).parameters)
 
 
 @pytest.mark.parametrize("name", sorted(BREAKS))
-def test_every_break_names_a_checker_that_finds_it(name):
+def test_every_mutation_names_a_known_checker(name):
     assert BREAKS[name].checker in CHECKERS
 
 
 @pytest.mark.usefixtures("unbroken")
-def test_a_break_in_force_is_loud_in_the_log_and_in_every_trace_of_the_process(capsys):
-    break_process(["absence-stops"], "agent")
-    assert _production("absence-stops") is BREAKS["absence-stops"].replacement
-    assert PROCESS_META == {"breaks": ["absence-stops"]}
+def test_active_mutation_is_logged_and_recorded_in_traces(capsys):
+    break_process(["stop-unlisted-allocations"], "agent")
+    assert _production("stop-unlisted-allocations") is BREAKS["stop-unlisted-allocations"].replacement
+    assert PROCESS_META == {"breaks": ["stop-unlisted-allocations"]}
     said = "".join(capsys.readouterr())
     assert "DELIBERATELY BROKEN" in said
-    assert "absence-stops" in said
+    assert "stop-unlisted-allocations" in said
 
 
 def test_no_fencing_moves_the_deadline_far_away_and_production_does_not():
@@ -58,16 +58,19 @@ def test_no_fencing_moves_the_deadline_far_away_and_production_does_not():
     assert BREAKS["no-fencing"].replacement(1_000, 10) > 1_000_000_000_000
 
 
-def test_absence_stops_orders_what_no_record_orders_and_production_does_not():
+def test_stop_unlisted_mutation_stops_unlisted_allocations_and_production_does_not():
     workload = Workload("x", "default", "service", ("/bin/true",), {}, Limits(0, 0, 0), (), 1, "keep")
     wanted = Desired(0, 9, (Assignment("default/a.0", 1, 1, workload),), (StopOrder("default/b.0", 2, 5),))
     live = (("default/a.0", 1), ("default/c.0", 3))
-    assert set(_production("absence-stops")(wanted, live)) == {("default/b.0", 2)}
-    assert set(BREAKS["absence-stops"].replacement(wanted, live)) == {("default/b.0", 2), ("default/c.0", 3)}
+    assert set(_production("stop-unlisted-allocations")(wanted, live)) == {("default/b.0", 2)}
+    assert set(BREAKS["stop-unlisted-allocations"].replacement(wanted, live)) == {
+        ("default/b.0", 2),
+        ("default/c.0", 3),
+    }
 
 
 @pytest.mark.parametrize("name", sorted(BREAKS))
-def test_a_break_around_a_world_is_taken_back_also_when_it_fails(name):
+def test_temporary_mutation_is_reverted_on_error(name):
     production = _production(name)
     seen = []
 
@@ -82,30 +85,30 @@ def test_a_break_around_a_world_is_taken_back_also_when_it_fails(name):
     assert _production(name) is production
 
 
-def test_there_are_breaks_of_every_kind_of_process_and_each_teaches_something_else():
+def test_mutations_cover_every_role_and_have_distinct_lessons():
     assert {each.role for each in BREAKS.values()} == {"replica", "agent", "sandboxer"}
     assert len({each.lesson for each in BREAKS.values()}) == len(BREAKS) >= 26
     assert len({(each.module, each.function) for each in BREAKS.values()}) == len(BREAKS)
 
 
-def test_a_break_of_the_sandboxer_is_refused_to_live_processes():
+def test_sandboxer_mutation_is_rejected_for_live_processes():
     with pytest.raises(UsageError, match="simulated"):
         known_breaks(("pid-reuse",))
 
 
-def test_an_unknown_break_is_refused_with_the_nearest_and_where_all_are_listed():
-    with pytest.raises(BreakUnknown, match="no break 'no-fence'") as refused:
+def test_unknown_mutation_error_suggests_the_closest_name():
+    with pytest.raises(BreakUnknown, match="no mutation 'no-fence'") as refused:
         find_breaks(["no-fencing", "no-fence"])
     assert refused.value.hint == "did you mean no-fencing? `skerry sim breaks` lists them"
 
 
-def test_a_break_of_agents_is_refused_by_a_replica():
+def test_replica_rejects_agent_mutation():
     with pytest.raises(BreakUnknown):
         break_process(["no-fencing"], "replica")
     assert not PROCESS_META
 
 
-def test_the_command_line_refuses_an_unknown_break_before_anything_starts(tmp_path):
+def test_cli_rejects_unknown_mutation_before_starting(tmp_path):
     home = tmp_path / "cluster"
     answer = CliRunner().invoke(root, ["dev", "--break", "nonsense", "--dir", str(home)], standalone_mode=False)
     assert isinstance(answer.exception, UsageError)

@@ -1,4 +1,4 @@
-"""The ring of changes that event streams follow."""
+"""The event broker's ring buffer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def indexes(changelog: Changelog, index: int, limit: int) -> list[int]:
     return found
 
 
-def test_a_follower_goes_on_where_it_was() -> None:
+def test_subscriber_resumes_from_its_index() -> None:
     changelog = filled(range(1, 11))
     assert indexes(changelog, 7, 100) == [8, 9, 10]
     assert indexes(changelog, 10, 100) == []
@@ -36,7 +36,7 @@ def test_the_limit_never_splits_an_index() -> None:
     assert indexes(changelog, 0, 3) == [1] * 5
 
 
-def test_old_indexes_are_forgotten_and_that_is_known() -> None:
+def test_old_indexes_are_dropped_and_reported() -> None:
     changelog = filled(range(1, 51), changes_max=10)
     assert changelog.forgotten_index == 40
     assert indexes(changelog, 0, 100) == list(range(41, 51))
@@ -49,7 +49,7 @@ def test_entries_without_changes_move_the_position_only() -> None:
     assert indexes(changelog, 0, 10) == []
 
 
-async def test_a_waiting_follower_is_woken() -> None:
+async def test_waiting_subscriber_is_woken() -> None:
     changelog = filled(range(1, 3))
     waiting = asyncio.ensure_future(changelog.wait(2, 5))
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""The forgetting disk forgets exactly what POSIX lets it forget."""
+"""The simulated disk loses exactly the data that POSIX allows it to lose."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def durable_file(on: ForgettingDisk, name: str, data: bytes) -> None:
     on.sync_directory()
 
 
-def test_the_forgetting_disk_is_a_disk() -> None:
+def test_faulty_disk_implements_the_disk_protocol() -> None:
     checked: Disk = disk()
     assert checked.names() == []
 
@@ -88,7 +88,7 @@ def test_handles_of_a_crashed_process_are_dead_and_its_lock_is_free() -> None:
     on.reopen().lock()
 
 
-def test_the_power_goes_in_the_middle_of_the_chosen_operation() -> None:
+def test_power_loss_interrupts_the_chosen_operation() -> None:
     on = disk()
     durable_file(on, "a", b"old")
     on.crash_at(2)
@@ -98,14 +98,14 @@ def test_the_power_goes_in_the_middle_of_the_chosen_operation() -> None:
     assert on.reopen().open("a").read_at(0, 9) == b"old"
 
 
-def test_a_lying_disk_loses_what_it_said_was_synced() -> None:
+def test_lying_disk_loses_synced_data() -> None:
     on = disk(lying=True)
     durable_file(on, "a", b"gone")
     on.crash()
     assert on.reopen().names() == []
 
 
-def test_a_torn_crash_keeps_some_writes_of_some_seeds_and_the_same_ones_for_one_seed() -> None:
+def test_torn_crash_keeps_a_reproducible_subset_of_writes() -> None:
     def after_crash(seed: int) -> bytes:
         on = ForgettingDisk(Random(seed), torn=True)
         durable_file(on, "a", b"")
@@ -138,7 +138,7 @@ def test_after_a_failed_sync_the_bytes_never_become_durable() -> None:
     assert on.reopen().open("a").read_at(0, 9) == b""
 
 
-def test_a_fault_waits_for_its_turn_and_counts_down() -> None:
+def test_injected_error_honours_after_and_count() -> None:
     on = disk()
     file = on.open("a", create=True)
     on.fail("write", errno.ENOSPC, after=1, count=2)
@@ -151,7 +151,7 @@ def test_a_fault_waits_for_its_turn_and_counts_down() -> None:
     assert file.read_at(0, 1) == b"3"
 
 
-def test_a_full_disk_refuses_growth_and_takes_overwrites() -> None:
+def test_full_disk_rejects_growth_but_allows_overwrites() -> None:
     on = disk(capacity_bytes=8)
     file = on.open("a", create=True)
     file.write_at(0, bytes(8))

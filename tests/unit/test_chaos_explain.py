@@ -1,4 +1,4 @@
-"""The story derives from the events: change the events and the story changes."""
+"""The summary of `trace explain` is derived from the trace's events."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def story(made: TraceMaker, directory: Path) -> str:
     return "\n".join(sentence.text for sentence in explain_trace(made.trace(directory)))
 
 
-def test_the_story_tells_who_led_who_was_cut_who_died_and_what_was_lost(tmp_path: Path) -> None:
+def test_summary_covers_elections_partitions_kills_and_writes(tmp_path: Path) -> None:
     text = story(good_run(), tmp_path)
     for words in (
         "n1 became leader of term 1 with the votes of n1, n2 and n3",
@@ -21,26 +21,26 @@ def test_the_story_tells_who_led_who_was_cut_who_died_and_what_was_lost(tmp_path
         "n1 stopped leading term 1",
         "heard no majority for an election timeout",
         "n2 became leader of term 2 with the votes of n2 and n3",
-        "not one byte had crossed and 616 bytes had been thrown away",
+        "no bytes had crossed and 616 bytes had been discarded",
         "n3 was killed with sigkill",
-        "found its log up to index 8 on its disk",
-        "n3 had caught up",
+        "recovered its log up to index 8",
+        "n3 caught up",
         "default/batch.0 was placed on a1 at index 7 by n2",
         "2 attempts of default/web were placed between index 4 and 10: a1 (2); 1 restart among them",
-        "5 writes were asked for: 4 acknowledged, 0 refused as certainly not done, 1 left with an unknown outcome",
-        "Nothing acknowledged was lost: of 4 acknowledged writes, from r1 to r5",
+        "5 writes were sent: 4 acknowledged, 0 rejected, 1 with an unknown outcome",
+        "No acknowledged write was lost: of 4 writes, from r1 to r5",
     ):
         assert words in text, words
 
 
-def test_a_scenario_that_every_process_tells_is_told_once(tmp_path: Path) -> None:
+def test_scenario_is_mentioned_once(tmp_path: Path) -> None:
     made = good_run()
     for line in made.lines("meta"):
         line |= {"scenario": "mine", "seed": 7}
     assert story(made, tmp_path).count("It ran the scenario mine with seed 7.") == 1
 
 
-def test_a_leader_that_was_killed_leads_no_more_when_it_is_killed_again(tmp_path: Path) -> None:
+def test_killed_leader_is_not_called_leader_at_the_next_kill(tmp_path: Path) -> None:
     made = TraceMaker()
     for number, node in enumerate((*ALL, "client")):
         made.start(node, f"{number:08x}")
@@ -52,7 +52,7 @@ def test_a_leader_that_was_killed_leads_no_more_when_it_is_killed_again(tmp_path
     assert "s  n1 was killed" in text
 
 
-def test_the_story_begins_with_the_time_that_other_logs_have(tmp_path: Path) -> None:
+def test_summary_starts_with_the_utc_time(tmp_path: Path) -> None:
     made = good_run()
     assert "from 2026-09-21 14:13:20 UTC: the replicas n1, n2 and n3" in story(made, tmp_path / "told")
     for line in made.lines():
@@ -70,13 +70,13 @@ def test_every_sentence_names_events_that_exist(tmp_path: Path) -> None:
         assert set(sentence.refs) <= known, sentence.text
 
 
-def test_the_story_is_in_the_order_of_time(tmp_path: Path) -> None:
+def test_summary_is_chronological(tmp_path: Path) -> None:
     times = [float(found[0]) for found in re.findall(r"^ *(\d+\.\d{3}) s (.*)$", story(good_run(), tmp_path), re.M)]
     assert len(times) > 10
     assert times == sorted(times)
 
 
-def test_two_runs_have_two_stories(tmp_path: Path) -> None:
+def test_different_runs_have_different_summaries(tmp_path: Path) -> None:
     other = TraceMaker()
     for number, node in enumerate((*ALL, "client")):
         other.start(node, f"{number:08x}")
@@ -89,13 +89,13 @@ def test_two_runs_have_two_stories(tmp_path: Path) -> None:
         assert absent not in two
 
 
-def test_bytes_that_crossed_a_cut_are_told_and_so_is_the_violation(tmp_path: Path) -> None:
+def test_bytes_that_crossed_a_cut_are_reported_with_the_violation(tmp_path: Path) -> None:
     made = good_run()
     for heal in made.lines("heal", "proxy")[:2]:
         heal["counters"] = {**heal["counters"], "bytes_since_fault": 21}
     text = story(made, tmp_path)
     assert "42 bytes had crossed" in text
-    assert "not one byte" not in text
+    assert "no bytes" not in text
     assert "VIOLATED link-cut-silent" in text
 
 
@@ -105,11 +105,11 @@ def test_a_lost_write_is_never_called_safe(tmp_path: Path) -> None:
         if line["request_id"] == "r3":
             line["request_id"] = "r-other"
     text = story(made, tmp_path)
-    assert "Nothing acknowledged was lost" not in text
+    assert "No acknowledged write was lost" not in text
     assert "VIOLATED no-acknowledged-placement-lost" in text
 
 
-def test_memory_kills_adoptions_and_exits_are_told_from_the_nodes_events(tmp_path: Path) -> None:
+def test_oom_kills_adoptions_and_exits_are_reported(tmp_path: Path) -> None:
     made = good_run()
     run = {"allocation": "default/hog.0", "pid": 5, "cgroup": "/c"}
     oom = {"code": None, "signal": 9, "reason": "oom", "status_known": True}
@@ -121,20 +121,20 @@ def test_memory_kills_adoptions_and_exits_are_told_from_the_nodes_events(tmp_pat
     done = {"code": 3, "signal": None, "reason": "exited", "status_known": True}
     made.emit("a1", "run", do="exit", attempt=2, epoch=44, exit=done, **run)
     text = story(made, tmp_path)
-    assert "default/hog.0 was killed on a1 for passing its memory limit; attempt 2 started 1.0 s after" in text
+    assert "default/hog.0 was killed on a1 for exceeding its memory limit; attempt 2 started 1.0 s after" in text
     assert "The agent of a1 adopted default/hog.0 (pid 5), running for 1 ms by then" in text
     assert "1 attempt of default/hog ended: exited with code 3" in text
 
 
-def test_a_cut_tail_is_told_as_unknown(tmp_path: Path) -> None:
+def test_truncated_trace_is_reported(tmp_path: Path) -> None:
     made = good_run()
     made.write(tmp_path)
     file = tmp_path / "n3-00000002.jsonl"
     file.write_bytes(file.read_bytes()[:-9])
-    assert any("cut in the middle" in sentence.text for sentence in explain_directory(tmp_path))
+    assert any("is truncated" in sentence.text for sentence in explain_directory(tmp_path))
 
 
-def test_a_pause_is_told_only_while_somebody_asked(tmp_path: Path) -> None:
+def test_outage_is_reported_only_while_requests_were_pending(tmp_path: Path) -> None:
     made = good_run()
     made.ms += 20_000
     made.submit(ALL, "default/later", "r7")
@@ -146,11 +146,11 @@ def test_a_pause_is_told_only_while_somebody_asked(tmp_path: Path) -> None:
     text = story(made, tmp_path)
     end = next(line for line in made.lines("op") if line["id"] == "r9" and line["ph"] == "ok")
     waited = (end["hlc"] - asked["hlc"]) >> 16
-    assert f"For {waited} ms no write was acknowledged, though 2 requests asked for one" in text
+    assert f"For {waited} ms no write was acknowledged, despite 2 requests" in text
     assert not re.search(r"For \d+\.\d s no write", text), "nobody asked in the long pauses"
 
 
-def test_what_a_cut_off_replica_was_asked_counts_from_the_last_toxic_to_the_first_removal(tmp_path: Path) -> None:
+def test_writes_to_a_partitioned_replica_count_only_while_the_cut_is_complete(tmp_path: Path) -> None:
     made = good_run()
     last_cut, first_heal = made.lines("fault", "proxy")[-1], made.lines("heal", "proxy")[0]
     for number, (after, offset) in enumerate(((last_cut, -2), (last_cut, 5), (last_cut, 9), (first_heal, 3))):
@@ -168,10 +168,10 @@ def test_what_a_cut_off_replica_was_asked_counts_from_the_last_toxic_to_the_firs
         if line["n"] == "proxy":
             line["by"]["toxic"] = "s1_" + line["by"]["stream"]
     text = story(made, tmp_path)
-    assert "While it was cut off, n1 was asked for 2 writes and acknowledged none of them before the heal" in text
+    assert "While it was cut off, n1 received 2 writes and acknowledged none of them before the heal" in text
 
 
-def test_what_the_simulator_broke_is_told_though_no_proxy_tells_of_it(tmp_path: Path) -> None:
+def test_simulator_faults_are_reported_without_proxy_events(tmp_path: Path) -> None:
     made = good_run()
     halves = {"fault": "one-way-partition", "groups": [["n1"], ["n2", "n3"]]}
     for id, kind, target, args in (
@@ -186,9 +186,9 @@ def test_what_the_simulator_broke_is_told_though_no_proxy_tells_of_it(tmp_path: 
     text = story(made, tmp_path)
     for words in (
         "n1 was cut off from all others (fault isolate).",
-        "The fault isolate of n1 ended after 2.0 s.",
-        "n2 and n3 heard nothing of n1, but n1 heard n2 and n3 (fault one-way-partition).",
-        "The fault slow-disk hit n2.",
+        "The isolate fault on n1 ended after 2.0 s.",
+        "Messages from n1 to n2 and n3 were dropped, but not the reverse (fault one-way-partition).",
+        "A slow-disk fault hit n2.",
         "n3 lost power (fault power).",
     ):
         assert words in text, words
@@ -211,9 +211,9 @@ def _cut_off_leader() -> TraceMaker:
     return made
 
 
-def test_why_the_minority_elected_nobody_is_told_by_who_answered(tmp_path: Path) -> None:
+def test_failed_campaign_reports_each_voters_response(tmp_path: Path) -> None:
     made = _cut_off_leader()
-    assert "n1 asked for votes 3 times in 1.0 s and did not get a majority: n2 and n3 did not answer." in story(
+    assert "n1 requested votes 3 times in 1.0 s and did not get a majority: n2 and n3 did not respond." in story(
         made, tmp_path / "silence"
     )
     made.emit("n1", "recv", m="n2/0/1", fr="n2", type="vote-reply", term=2, pre=True, granted=False)
@@ -221,19 +221,21 @@ def test_why_the_minority_elected_nobody_is_told_by_who_answered(tmp_path: Path)
     followers = made.lines("role", "n2")
     assert followers[-1]["leader"] == "n1"
     followers[-1]["leader"] = "n3"
-    assert "did not get a majority: n2 refused while following n3, n3 agreed." in story(made, tmp_path / "refusal")
+    assert "did not get a majority: n2 rejected it while following n3, n3 granted it." in story(
+        made, tmp_path / "refusal"
+    )
 
 
-def test_entries_that_gave_way_are_told_and_an_election_names_the_fault_of_the_leader_before(tmp_path: Path) -> None:
+def test_overwritten_entries_and_the_previous_leaders_fault_are_reported(tmp_path: Path) -> None:
     made = _cut_off_leader()
     made.elect("n2", ["n2", "n3"])
     made.emit("n1", "append", term=2, first=2, index=2, last_term=2, ph="cd", marks=[[2, "cd"]])
     text = story(made, tmp_path)
-    assert "n1 gave up entries 2 to 3 of term 1 for what the leader of term 2 has there" in text
-    assert re.search(r"n2 became leader of term 2 .* after the fault on n1, which led before\.", text)
+    assert "n1 replaced entries 2 to 3 of term 1 with those of the leader of term 2" in text
+    assert re.search(r"n2 became leader of term 2 .* after the fault on the previous leader n1\.", text)
 
 
-def test_a_cut_in_one_direction_is_not_told_as_one_in_both(tmp_path: Path) -> None:
+def test_one_way_cut_is_described_as_one_way(tmp_path: Path) -> None:
     made = TraceMaker()
     for number, node in enumerate((*ALL, "proxy")):
         made.start(node, f"{number:08x}")
@@ -244,11 +246,11 @@ def test_a_cut_in_one_direction_is_not_told_as_one_in_both(tmp_path: Path) -> No
     made.cut("n2", "n1")
     made.cut("n3", "n1")
     text = story(made, tmp_path)
-    assert "The proxy let n2 and n3 hear nothing of n1, but not the other way round: toxic timeout" in text
-    assert "The proxy let n1 hear nothing of n2 and n3, but not the other way round: toxic timeout" in text
+    assert "The proxy dropped messages from n1 to n2 and n3, but not the reverse: toxic timeout" in text
+    assert "The proxy dropped messages from n2 and n3 to n1, but not the reverse: toxic timeout" in text
 
 
-def test_who_came_to_vote_and_who_left_is_told_once(tmp_path: Path) -> None:
+def test_membership_changes_are_reported_once(tmp_path: Path) -> None:
     made = good_run()
     stores = {node: node for node in ALL}
     for index, voters, outgoing, learners in (

@@ -1,4 +1,4 @@
-"""Whoever interrupts a scenario, however often, gets a healed cluster back."""
+"""Interrupting a scenario, even repeatedly, still heals the cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skerry.cli.chaos import healed_for_sure
 
 
 @pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
-def test_no_further_signal_keeps_an_interrupted_run_from_healing(first: signal.Signals) -> None:
+def test_repeated_signals_do_not_prevent_healing(first: signal.Signals) -> None:
     healed = []
 
     async def run() -> None:
@@ -29,7 +29,7 @@ def test_no_further_signal_keeps_an_interrupted_run_from_healing(first: signal.S
     assert healed == ["all"]
 
 
-def test_a_run_that_nobody_interrupts_gives_its_result() -> None:
+def test_uninterrupted_run_returns_its_result() -> None:
     async def run() -> str:
         return "pass"
 

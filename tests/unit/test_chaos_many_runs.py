@@ -14,11 +14,11 @@ def _result(verdict: str, gap_ms: int | None) -> RunResult:
     ("verdicts", "worst"),
     [(["pass", "pass"], "pass"), (["pass", "unknown"], "unknown"), (["unknown", "fail", "pass"], "fail")],
 )
-def test_the_worst_of_many_runs_counts(verdicts, worst):
+def test_overall_verdict_is_the_worst_of_all_runs(verdicts, worst):
     assert _summary([_result(verdict, 1) for verdict in verdicts])["verdict"] == worst
 
 
-def test_metrics_are_told_as_least_median_and_greatest_of_the_runs_that_have_them(capsys):
+def test_metrics_are_summarised_as_min_median_and_max(capsys):
     summary = _summary([_result("pass", 9), _result("pass", None), _result("pass", 5), _result("fail", 6)])
     assert summary["metrics"] == {"gap_ms": {"min": 5, "median": 6, "max": 9}}
     assert len(summary["runs"]) == 4

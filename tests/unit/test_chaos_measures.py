@@ -1,4 +1,4 @@
-"""What a run cost is counted from its trace."""
+"""Scenario metrics and coverage are computed from the trace."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_two_attempts_that_run_at_once_are_counted_in_milliseconds(tmp_path: Pat
     assert double_run_ms(made.trace(tmp_path), "r") == (end["hlc"] - second["hlc"]) >> 16
 
 
-def test_the_situations_that_a_run_reached(tmp_path: Path) -> None:
+def test_coverage_points_of_a_run(tmp_path: Path) -> None:
     reached = sometimes(run_of().trace(tmp_path), "c1")
     assert reached == {
         "leader-changed": True,
@@ -91,7 +91,7 @@ def test_the_situations_that_a_run_reached(tmp_path: Path) -> None:
     assert not any(sometimes(quiet.trace(tmp_path / "quiet"), "c1").values())
 
 
-def test_a_process_that_an_earlier_run_killed_is_no_situation_of_this_one(tmp_path: Path) -> None:
+def test_kill_by_an_earlier_run_does_not_count_as_coverage(tmp_path: Path) -> None:
     made = run_of()
     made.emit("client", "fault", id="c2-p", kind="cut", target="n1", args={}, by={"rule": "scenario"})
     trace = made.trace(tmp_path)

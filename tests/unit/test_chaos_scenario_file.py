@@ -1,4 +1,4 @@
-"""Scenario files: the built-in ones are right, wrong ones are refused with where and why; roles resolve."""
+"""Scenario file validation, the built-in scenarios, and node selectors."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ def test_a_scenario_is_read_from_a_file(tmp_path: Path) -> None:
         load_scenario(str(tmp_path / "none.toml"))
 
 
-def test_every_fault_is_a_lease_with_an_end() -> None:
+def test_every_fault_has_an_end_time() -> None:
     found = leases(parse_scenario(GOOD, "mine.toml"))
     assert [(lease.id, lease.start_s, lease.end_s) for lease in found] == [("p", 1.0, 4.0), ("f2", 1.5, 3.5)]
 
 
 @pytest.mark.parametrize("healed", ["*", "f2"])
-def test_a_fault_ends_at_its_heal_if_that_comes_before_its_lease_is_over(healed: str) -> None:
+def test_heal_step_ends_a_fault_before_its_duration(healed: str) -> None:
     text = GOOD.replace('id = "p"', 'for = "1s"').replace('for = "2s"', 'for = "5s"').replace('"*"', f'"{healed}"')
     assert [lease.end_s for lease in leases(parse_scenario(text, "mine.toml"))] == [2.0, 4.0]
 
@@ -79,16 +79,16 @@ def test_a_fault_ends_at_its_heal_if_that_comes_before_its_lease_is_over(healed:
         ('name = "mine"', 'name = "mine"\ncolour = 1', "colour"),
         ('name = "mine"', "name = ", "not TOML"),
         ('duration = "10s"', 'duration = "10"', "duration"),
-        ('duration = "10s"', 'duration = "3s"', "after the scenario's end"),
+        ('duration = "10s"', 'duration = "3s"', "after the end of the scenario"),
         ('rate = "2.5/s"', 'rate = "fast"', "load.rate"),
         ('rate = "2.5/s"', 'rate = "0/s"', "load.rate"),
         ("replicas = 5", "replicas = 9", "replicas"),
         ('t = "1s"', 't = "soon"', r"at\[0\].t"),
         ('fault = "partition"', 'fault = "explode"', r"explode.* at `\$\.at\[0\].fault`"),
         ('groups = ["minority", "rest"]', 'groups = ["minority"]', "two groups"),
-        ('groups = ["minority", "rest"]', 'groups = ["everyone", "rest"]', "'everyone' selects nothing"),
+        ('groups = ["minority", "rest"]', 'groups = ["everyone", "rest"]', "'everyone' is not a valid selector"),
         ('groups = ["minority", "rest"]', 'target = "leader"', "needs groups"),
-        ('target = "follower"', 'target = "follower"\nlatency = "1s"', "has no latency"),
+        ('target = "follower"', 'target = "follower"\nlatency = "1s"', "does not take latency"),
         (
             'for = "2s"\n[[at]]\nt = "4s"\nheal = "*"',
             'for = "20s"\n[[at]]\nt = "4s"\nheal = "p"',
@@ -100,10 +100,10 @@ def test_a_fault_ends_at_its_heal_if_that_comes_before_its_lease_is_over(healed:
         ('heal = "*"', 'heal = "*"\nfault = "kill"', "either fault or heal"),
         ('always = ["election-safety"]', 'always = ["luck"]', "luck"),
         ('eventually = { leader = "2s" }', 'eventually = { leader = "two" }', "duration"),
-        ("acked_lost = 0", "patience = 0", "patience"),
+        ("acked_lost = 0", "nonsense = 0", "nonsense"),
     ],
 )
-def test_a_wrong_scenario_is_refused_and_the_message_says_why(old: str, new: str, words: str) -> None:
+def test_invalid_scenario_is_rejected_with_a_reason(old: str, new: str, words: str) -> None:
     assert old in GOOD
     with pytest.raises(ScenarioInvalid, match=words) as refused:
         parse_scenario(GOOD.replace(old, new, 1), "mine.toml")
@@ -130,11 +130,11 @@ def test_a_scenario_file_has_a_size_limit() -> None:
         ("leader+agent:a1", ("n2", "a1")),
     ],
 )
-def test_selectors_mean_what_they_say(selector: str, nodes: tuple[str, ...]) -> None:
+def test_selectors_resolve_to_the_expected_nodes(selector: str, nodes: tuple[str, ...]) -> None:
     assert resolve(selector, ROLES, Random(1)) == nodes
 
 
-def test_the_minority_of_three_is_the_leader_alone_and_of_one_the_leader() -> None:
+def test_minority_of_one_or_three_replicas_is_the_leader() -> None:
     assert resolve("minority", Roles("n1", ("n1", "n2", "n3"), ()), Random(1)) == ("n1",)
     assert resolve("minority", Roles("n1", ("n1",), ()), Random(1)) == ("n1",)
 
@@ -146,14 +146,14 @@ def test_the_seed_chooses_followers() -> None:
     assert chosen[3] == resolve("leader+1", ROLES, Random(3))
 
 
-def test_rest_is_what_no_other_group_names() -> None:
+def test_rest_excludes_the_other_groups() -> None:
     assert resolve_groups(["rest+agent:*", "leader"], ROLES, Random(1)) == [
         ("n1", "n3", "n4", "n5", "a1", "a2"),
         ("n2",),
     ]
 
 
-def test_a_role_that_nobody_holds_is_refused() -> None:
+def test_selector_for_an_unfilled_role_is_rejected() -> None:
     nobody = Roles(None, ("n1", "n2", "n3"), ())
     for selector in ("leader", "followers", "minority", "replica:n9", "agent:1", "agent:*"):
         with pytest.raises(SelectorUnresolved):
@@ -175,7 +175,7 @@ def test_the_matrix_knows_directed_links_and_links_that_only_one_side_dials() ->
     ]
 
 
-def test_an_unknown_fault_is_answered_with_those_there_are() -> None:
+def test_unknown_fault_error_lists_the_valid_faults() -> None:
     with pytest.raises(ScenarioInvalid) as refused:
         parse_scenario('name = "x"\nat = [{t = "1s", fault = "partitoin"}]', "x.toml")
     assert str(refused.value.hint).endswith("faults are partition, cut, isolate, delay, kill, pause")

@@ -1,4 +1,4 @@
-"""What each toxic does to bytes, on a clock that the test turns."""
+"""The effect of each toxic on a byte stream, with a fake clock."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_bandwidth_paces() -> None:
     assert bench.out[-1][0] == pytest.approx(0.1)
 
 
-def test_a_bandwidth_of_nothing_holds_until_it_is_raised() -> None:
+def test_zero_bandwidth_buffers_until_the_rate_is_raised() -> None:
     bench = Bench("bandwidth", rate=0)
     bench.stage.push(b"x" * 10)
     bench.turn(100)
@@ -123,7 +123,7 @@ def test_slicer_cuts_into_pieces_with_pauses() -> None:
     assert bench.out[1][0] == pytest.approx(0.001)
 
 
-def test_slow_close_delays_only_the_end() -> None:
+def test_slow_close_delays_only_eof() -> None:
     bench = Bench("slow_close", delay=500)
     bench.stage.push(b"now")
     bench.stage.end()
@@ -161,7 +161,7 @@ def test_limit_data_counts_over_pieces() -> None:
     assert bench.thrown == 4
 
 
-def test_hold_gives_everything_back_in_order_with_its_end() -> None:
+def test_hold_releases_data_and_eof_in_order() -> None:
     bench = Bench("hold")
     bench.stage.push(b"a")
     bench.stage.push(b"b")
@@ -174,7 +174,7 @@ def test_hold_gives_everything_back_in_order_with_its_end() -> None:
 
 
 @pytest.mark.parametrize("type", sorted(set(ATTRIBUTES) - {"timeout", "limit_data", "reset_peer"}))
-def test_a_silenced_or_closed_stage_forgets_what_it_holds_and_rings_no_timer(type: str) -> None:
+def test_dropped_or_closed_stage_discards_its_buffer_and_timers(type: str) -> None:
     bench = Bench(type, **({"average_size": 1, "delay": 1000} if type == "slicer" else {}))
     bench.stage.push(b"12345")
     held = bench.stage.held
@@ -198,7 +198,7 @@ def test_the_same_seed_makes_the_same_jitter() -> None:
     assert times(1) != times(2)
 
 
-def test_whole_floats_are_numbers_and_other_things_are_not() -> None:
+def test_attributes_accept_only_integral_numbers() -> None:
     assert parse_toxic({"type": "latency", "attributes": {"latency": 5.0}}).attributes["latency"] == 5
     for value in (5.5, "5", None, [5]):
         with pytest.raises(BadRequest):

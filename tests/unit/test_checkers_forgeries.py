@@ -1,4 +1,4 @@
-"""Every checker against traces that were tampered with in the way of its violation, and against lost evidence."""
+"""Every checker detects a trace that was edited to violate it, and reports unknown when evidence is missing."""
 
 from __future__ import annotations
 
@@ -432,8 +432,8 @@ def canaries_passed_by(made: TraceMaker) -> None:
             line["rolls"] = line["rolls"] | {"unavailable_max": 2}
 
 
-def counted_anew(made: TraceMaker) -> None:
-    first(made, "run", "a1", do="timeout")["run_ms_max"] = 1_000
+def deadline_restarted(made: TraceMaker) -> None:
+    first(made, "run", "a1", do="timeout")["active_deadline_ms"] = 1_000
 
 
 def renewal_forgotten(made: TraceMaker) -> None:
@@ -484,35 +484,35 @@ def half_a_gang(made: TraceMaker) -> None:
     made.remove(lambda line: line["k"] == "place" and line["allocation"] == "default/gang.1")
 
 
-def test_one_of_a_gang_may_come_back_alone_though_the_job_was_submitted_again_as_it_is() -> None:
+def test_gang_member_may_be_replaced_alone_after_an_unchanged_resubmit() -> None:
     made = full_run()
     fields = {"do": "submit", "job": "default/gang", "version": 1, "request_id": "r10", "outcome": "unchanged"}
     made.append_and_commit(ALL, [("job", {**fields, "together": 2})])
     planned(made, "bind", "default/gang.0", attempt=2)
     made.submit(ALL, "default/later", "r11")
     planned(made, "bind", "default/later.0")
-    assert finding(made, "gangs-whole").ok is True
+    assert finding(made, "gang-atomicity").ok is True
 
 
 FORGERIES: list[tuple[Forge, str]] = [
-    (vote_forgotten, "votes-kept"),
-    (term_forgotten, "votes-kept"),
-    (learner_votes, "voters-vote"),
-    (empty_store_votes, "voters-vote"),
+    (vote_forgotten, "vote-durability"),
+    (term_forgotten, "vote-durability"),
+    (learner_votes, "only-voters-vote"),
+    (empty_store_votes, "only-voters-vote"),
     (minority_elects, "elected-by-quorum"),
     (vote_after_election, "elected-by-quorum"),
     (leader_overwrites, "leader-append-only"),
     (incomplete_leader, "leader-completeness"),
     (no_pre_vote, "no-healthy-leader-deposed"),
-    (helps_to_depose, "sticky-voters"),
-    (handed_to_who_lacks_entries, "successor-has-the-log"),
-    (successor_refused, "successor-has-the-votes"),
+    (helps_to_depose, "leader-stickiness"),
+    (handed_to_who_lacks_entries, "transfer-target-caught-up"),
+    (successor_refused, "transfer-overrides-stickiness"),
     (applied_another_log, "state-machine-safety"),
     (earlier_term_by_count, "commits-own-term"),
-    (commits_during_a_lease, "old-lease-waited-out"),
-    (another_configuration, "configuration-kept"),
-    (configuration_that_was_replaced, "configuration-kept"),
-    (snapshot_without_configuration, "configuration-kept"),
+    (commits_during_a_lease, "leader-lease-wait"),
+    (another_configuration, "configuration-agreement"),
+    (configuration_that_was_replaced, "configuration-agreement"),
+    (snapshot_without_configuration, "configuration-agreement"),
     (other_digest, "equal-digests"),
     (one_guess_an_entry, "bounded-catch-up"),
     (leads_on_alone, "cut-off-leader-steps-down"),
@@ -520,21 +520,21 @@ FORGERIES: list[tuple[Forge, str]] = [
     (version_never_given, "linearizable"),
     (version_gone_back, "linearizable"),
     (answered_too_early, "no-acknowledged-placement-lost"),
-    (refused_but_done, "refused-without-effect"),
-    (done_and_refused_again, "same-answer-again"),
-    (two_owners, "one-owner-per-arc"),
-    (two_owner_sets, "one-owner-per-arc"),
-    (moved_between_old_owners, "ring-moves-little"),
+    (refused_but_done, "rejected-without-effect"),
+    (done_and_refused_again, "idempotent-retry"),
+    (two_owners, "one-owner-per-shard"),
+    (two_owner_sets, "one-owner-per-shard"),
+    (moved_between_old_owners, "minimal-shard-movement"),
     (stale_owner, "no-stale-owner"),
     (confirmed_when_deposed, "lease-by-quorum"),
     (confirmed_when_cut_off, "lease-by-quorum"),
-    (counted_from_receipt, "lease-from-send"),
-    (counted_on_a_clock_that_jumped, "lease-from-send"),
-    (counted_by_another_clock, "lease-from-send"),
-    (lost_early, "no-early-loss"),
-    (lost_after_election, "no-early-loss"),
-    (begun_without_a_lease, "no-late-start"),
-    (renewed_though_lost, "no-lease-for-the-lost"),
+    (counted_from_receipt, "lease-starts-at-send"),
+    (counted_on_a_clock_that_jumped, "lease-starts-at-send"),
+    (counted_by_another_clock, "lease-starts-at-send"),
+    (lost_early, "no-early-node-loss"),
+    (lost_after_election, "no-early-node-loss"),
+    (begun_without_a_lease, "no-start-after-lease-expiry"),
+    (renewed_though_lost, "no-renewal-after-loss"),
     (too_much_runs, "capacity-on-nodes"),
     (quota_was_smaller, "quota"),
     (placed_after_the_jobs_stop, "placeable"),
@@ -543,39 +543,39 @@ FORGERIES: list[tuple[Forge, str]] = [
     (began_after_it_was_freed, "freed-only-by-exit"),
     (applied_twice, "applied-once"),
     (older_report, "status-in-order"),
-    (invented_exit, "exits-happened"),
-    (exit_told_while_it_runs, "exits-come-last"),
-    (stranger_signalled, "harms-nobody"),
+    (invented_exit, "exit-status-accurate"),
+    (exit_told_while_it_runs, "exit-after-last-process"),
+    (stranger_signalled, "no-stray-signals"),
     (old_token_accepted, "at-most-one-effect"),
     (runs_on, "no-orphan"),
     (rows_kept, "no-slot-leaked"),
     (held_by_two, "lock-exclusive"),
     (held_by_two, "locks-linearizable"),
-    (session_cut_short, "no-early-session-end"),
-    (session_ended_by_a_new_leader, "no-early-session-end"),
+    (session_cut_short, "no-early-session-expiry"),
+    (session_ended_by_a_new_leader, "no-early-session-expiry"),
     (granted_twice, "lock-exclusive"),
     (taken_from_another, "lock-exclusive"),
     (late_write_accepted, "lock-exclusive"),
     (holder_refused, "lock-exclusive"),
     (release_refused, "locks-linearizable"),
     (done_again, "session-request-once"),
-    (both_displaced, "budgets-kept"),
-    (all_replaced, "rollouts-gradual"),
-    (canaries_passed_by, "rollouts-gradual"),
-    (counted_anew, "ended-in-time"),
-    (evicted_early, "stays-as-tolerated"),
-    (renewal_forgotten, "lease-kept"),
-    (overtaken, "lock-in-order"),
-    (half_a_gang, "gangs-whole"),
-    (voted_without_its_log, "voters-caught-up"),
-    (killed_early, "grace-given"),
-    (all_given_up, "storms-paused"),
-    (runs_overlap, "runs-in-turn"),
-    (ran_again, "runs-in-turn"),
+    (both_displaced, "disruption-budget"),
+    (all_replaced, "rollout-limits"),
+    (canaries_passed_by, "rollout-limits"),
+    (deadline_restarted, "active-deadline"),
+    (evicted_early, "toleration-seconds"),
+    (renewal_forgotten, "lease-survives-restart"),
+    (overtaken, "lock-fifo"),
+    (half_a_gang, "gang-atomicity"),
+    (voted_without_its_log, "promoted-learner-caught-up"),
+    (killed_early, "termination-grace-period"),
+    (all_given_up, "node-loss-rate-limit"),
+    (runs_overlap, "concurrency-policy"),
+    (ran_again, "concurrency-policy"),
 ]
 
 
-def test_an_honest_run_passes_and_every_checker_has_something_to_check(tmp_path: Path) -> None:
+def test_valid_run_passes_and_exercises_every_checker(tmp_path: Path) -> None:
     for trace in (full_run().trace(tmp_path), trace_of(records(full_run()))):
         result = check_trace(trace)
         assert [each for each in result.invariants if each.ok is not True] == []
@@ -595,52 +595,52 @@ def test_a_forgery_is_found_and_its_events_are_named(forge: Forge, invariant: st
     assert found.detail
 
 
-def test_an_exit_told_at_the_moment_of_the_last_process_end_is_in_time() -> None:
+def test_exit_reported_as_the_last_process_ends_is_valid() -> None:
     made = full_run()
     exit_, emptied = first(made, "run", "a1", do="exit"), first(made, "run", "a1", do="emptied")
     exit_["hlc"], emptied["hlc"] = emptied["hlc"], exit_["hlc"]
-    assert finding(made, "exits-come-last").ok is True
+    assert finding(made, "exit-after-last-process").ok is True
     made.remove(lambda line: line is emptied)
-    assert finding(made, "exits-come-last").ok is False
+    assert finding(made, "exit-after-last-process").ok is False
 
 
-def test_a_time_out_counts_from_the_last_beginning() -> None:
+def test_deadline_counts_from_the_latest_start() -> None:
     """A node that lost its disk knows of no end, and starts the same attempt again."""
     made = full_run()
-    counted_anew(made)
-    assert finding(made, "ended-in-time").ok is False
+    deadline_restarted(made)
+    assert finding(made, "active-deadline").ok is False
     late = first(made, "run", "a1", do="timeout")
     just_before = {"hlc": late["hlc"] - 3, "t": late["t"]}
     attempt = {key: late[key] for key in ("allocation", "epoch")}
     ended = made.insert("a1", "run", just_before, do="ended", pid=1, code=0, signal=None, why="exit", **attempt)
     made.insert("a1", "run", ended, do="began", pid=2, ticks=1, token="1:1", **attempt)
-    assert finding(made, "ended-in-time").ok is not False
+    assert finding(made, "active-deadline").ok is not False
 
 
-def test_an_answer_that_waited_for_the_disk_is_no_disloyalty() -> None:
+def test_pre_vote_delayed_by_a_slow_write_does_not_violate_stickiness() -> None:
     made = full_run()
     helps_to_depose(made)
-    assert finding(made, "sticky-voters").ok is False
+    assert finding(made, "leader-stickiness").ok is False
     sent = next(line for line in made.lines("send", "n1") if line["m"] == "n1/z/2")
     slow = made.insert("n1", "disk", sent, op="append", bytes=9, us=900_000)
-    found = finding(made, "sticky-voters")
+    found = finding(made, "leader-stickiness")
     assert (found.ok, "slow write" in found.detail) == (True, True)
     made.remove(lambda line: line is slow)
     sent["term"] = 2
-    assert finding(made, "sticky-voters").ok is True
+    assert finding(made, "leader-stickiness").ok is True
 
 
-def test_what_was_asked_again_may_take_effect_though_it_was_refused_once() -> None:
+def test_retry_may_take_effect_after_an_earlier_rejection() -> None:
     made = full_run()
     refused_but_done(made)
     again = {"id": "r7", "client": "client-1", "op": "submit", "key": "default/ring", "value": {}}
     asked = first(made, "op", "client", id="r7", ph="invoke")
     for phase in ("info", "invoke"):
         made.insert("client", "op", asked, ph=phase, **again)
-    assert finding(made, "refused-without-effect").ok is True
+    assert finding(made, "rejected-without-effect").ok is True
 
 
-def test_a_term_that_ended_with_its_process_keeps_nobody_from_answering_a_round() -> None:
+def test_unpersisted_term_does_not_exclude_a_restarted_voter_from_a_lease_round() -> None:
     made = full_run()
     others = [node for node in ALL if node != made.leader]
     for node in others:
@@ -661,7 +661,7 @@ def test_a_term_that_ended_with_its_process_keeps_nobody_from_answering_a_round(
     assert confirmed() is True
 
 
-def test_a_leader_commits_by_the_newest_configuration_in_its_log_and_not_by_the_one_before() -> None:
+def test_leader_must_commit_under_its_newest_configuration() -> None:
     made = full_run()
     *old, joins = [made.leader, *[node for node in ALL if node != made.leader]]
     stores = {node: f"{node:0>32}" for node in ALL}
@@ -672,7 +672,7 @@ def test_a_leader_commits_by_the_newest_configuration_in_its_log_and_not_by_the_
     assert finding(made, "commit-by-quorum").ok is False
 
 
-def test_who_votes_already_is_no_learner_again_when_others_tell_late_what_was_before() -> None:
+def test_late_configuration_event_does_not_turn_a_voter_back_into_a_learner() -> None:
     """They get the configurations between with one message."""
     made = full_run()
     notes = made.lines("note", made.leader)
@@ -682,10 +682,10 @@ def test_who_votes_already_is_no_learner_again_when_others_tell_late_what_was_be
     between, again = ({name: line[name] for name in told} for line in (learns, votes))
     late = made.insert("n2", "note", votes, **between | {"index": learns["index"] + 1})
     made.insert("n2", "note", late, **again)
-    assert finding(made, "voters-caught-up").ok is True
+    assert finding(made, "promoted-learner-caught-up").ok is True
 
 
-def test_the_numbers_of_another_life_of_an_agent_prove_nothing() -> None:
+def test_renewal_numbers_of_an_earlier_agent_incarnation_are_ignored() -> None:
     made = full_run()
     made.ms += 60_000
     made.start("a1", "000000ee")
@@ -693,11 +693,11 @@ def test_the_numbers_of_another_life_of_an_agent_prove_nothing() -> None:
         "a1", "lease", do="grant", node="a1", registration=9, number=1, lease_ms=LEASE_MS, left_ms=LEASE_MS - 4,
         sent_ns=7 * MS_NS, deadline_ns=7 * MS_NS + LEASE_MS * MS_NS,
     )  # fmt: skip
-    assert finding(made, "lease-from-send").ok is True
+    assert finding(made, "lease-starts-at-send").ok is True
 
 
 @pytest.mark.parametrize("value", [None, 7, "x", [[]], [["x", None]], {"x": [1]}])
-def test_a_field_of_another_type_ends_no_checker_and_no_story(value: Any) -> None:
+def test_wrongly_typed_field_crashes_no_checker_or_narrator(value: Any) -> None:
     """A trace may come from anywhere."""
     good = trace_of(records(full_run()))
     for name in sorted({name for event in good for name in event.f}):
@@ -717,85 +717,85 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "election-safety": lambda line: line["k"] == "role",
     "vote-once": lambda line: line["k"] == "vote",
     "votes-up-to-date": lambda line: line["k"] == "vote",
-    "votes-kept": lambda line: line["k"] == "store",
-    "voters-vote": lambda line: line["k"] == "note",
-    "terms-rise": lambda line: line["k"] in ("role", "vote"),
+    "vote-durability": lambda line: line["k"] == "store",
+    "only-voters-vote": lambda line: line["k"] == "note",
+    "term-monotonic": lambda line: line["k"] in ("role", "vote"),
     "elected-by-quorum": lambda line: line["k"] == "note",
     "leader-append-only": lambda line: line["k"] == "role",
     "leader-completeness": lambda line: line["k"] == "commit",
     "no-healthy-leader-deposed": lambda line: line["k"] == "role" and line["role"] == "candidate",
-    "sticky-voters": lambda line: line["k"] == "store",
-    "successor-has-the-log": lambda line: line["k"] == "send",
-    "successor-has-the-votes": lambda line: line["k"] == "recv",
+    "leader-stickiness": lambda line: line["k"] == "store",
+    "transfer-target-caught-up": lambda line: line["k"] == "send",
+    "transfer-overrides-stickiness": lambda line: line["k"] == "recv",
     "log-matching": lambda line: line["k"] in ("append", "commit", "apply"),
     "commit-by-quorum": lambda line: line["k"] == "commit",
     "commit-contiguous": lambda line: line["k"] in ("commit", "apply"),
-    "committed-kept": lambda line: line["k"] == "commit",
+    "commit-durability": lambda line: line["k"] == "commit",
     "state-machine-safety": lambda line: line["k"] == "apply",
     "equal-digests": lambda line: line["k"] == "digest" and line["n"] != "n1",
     "bounded-catch-up": lambda line: line.get("accepted") is False and line["k"] == "recv",
-    "one-owner-per-arc": lambda line: line["k"] in ("shard", "place"),
-    "ring-moves-little": lambda line: line["k"] == "shard" and line["epoch"] == 1,
+    "one-owner-per-shard": lambda line: line["k"] in ("shard", "place"),
+    "minimal-shard-movement": lambda line: line["k"] == "shard" and line["epoch"] == 1,
     "no-stale-owner": lambda line: line["k"] == "place" and "ring" in line,
-    "lease-from-send": lambda line: line["k"] == "lease" and line["n"] == "a1",
-    "no-lease-for-the-lost": lambda line: line["k"] == "lease",
+    "lease-starts-at-send": lambda line: line["k"] == "lease" and line["n"] == "a1",
+    "no-renewal-after-loss": lambda line: line["k"] == "lease",
     "commits-own-term": lambda line: line["k"] == "commit",
-    "old-lease-waited-out": lambda line: line["k"] == "append",
-    "configuration-kept": lambda line: line["k"] == "note",
+    "leader-lease-wait": lambda line: line["k"] == "append",
+    "configuration-agreement": lambda line: line["k"] == "note",
     "applied-once": lambda line: line["k"] == "place",
     "status-in-order": lambda line: line["k"] == "status",
-    "exits-happened": lambda line: line["k"] == "run" and line["do"] == "ended",
-    "exits-come-last": lambda line: line["k"] == "run" and line["do"] == "began",
-    "harms-nobody": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "exit-status-accurate": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "exit-after-last-process": lambda line: line["k"] == "run" and line["do"] == "began",
+    "no-stray-signals": lambda line: line["k"] == "run" and line["do"] == "ended",
     "at-most-one-effect": lambda line: line["k"] == "effect",
     "no-slot-leaked": lambda line: line["k"] == "job",
     "lock-exclusive": lambda line: line["k"] == "op",
     "locks-linearizable": lambda line: line["k"] == "op",
     "session-request-once": lambda line: line["k"] == "lock",
-    "no-early-session-end": lambda line: line["k"] == "session",
+    "no-early-session-expiry": lambda line: line["k"] == "session",
     "cut-off-leader-steps-down": lambda line: line["k"] == "store",
     "no-stale-read": lambda line: line["k"] == "op",
     "linearizable": lambda line: line["k"] == "op",
     "no-acknowledged-placement-lost": lambda line: line["k"] == "op",
     "one-effect-per-request": lambda line: line["k"] == "job",
-    "refused-without-effect": lambda line: line["k"] == "op",
-    "same-answer-again": lambda line: line["k"] == "op",
+    "rejected-without-effect": lambda line: line["k"] == "op",
+    "idempotent-retry": lambda line: line["k"] == "op",
     "capacity": lambda line: line["k"] == "place",
     "quota": lambda line: line["k"] == "namespace",
     "placeable": lambda line: line["k"] == "place",
     "capacity-on-nodes": lambda line: line["k"] == "run",
-    "budgets-kept": lambda line: line["k"] == "preempt",
-    "rollouts-gradual": lambda line: line["k"] == "roll",
-    "ended-in-time": lambda line: line["k"] == "run" and line["do"] == "timeout",
-    "stays-as-tolerated": lambda line: line["k"] == "node",
-    "voters-caught-up": lambda line: bool(line.get("learners")),
-    "grace-given": lambda line: line["k"] == "run" and line["do"] == "ended",
-    "storms-paused": lambda line: line["k"] == "lease",
-    "runs-in-turn": lambda line: line["k"] == "roll",
-    "lease-kept": lambda line: line["k"] == "lease" and line["do"] == "expire",
-    "lock-in-order": lambda line: line["k"] == "lock" and line["do"] == "wait",
-    "gangs-whole": lambda line: line["k"] == "job",
+    "disruption-budget": lambda line: line["k"] == "preempt",
+    "rollout-limits": lambda line: line["k"] == "roll",
+    "active-deadline": lambda line: line["k"] == "run" and line["do"] == "timeout",
+    "toleration-seconds": lambda line: line["k"] == "node",
+    "promoted-learner-caught-up": lambda line: bool(line.get("learners")),
+    "termination-grace-period": lambda line: line["k"] == "run" and line["do"] == "ended",
+    "node-loss-rate-limit": lambda line: line["k"] == "lease",
+    "concurrency-policy": lambda line: line["k"] == "roll",
+    "lease-survives-restart": lambda line: line["k"] == "lease" and line["do"] == "expire",
+    "lock-fifo": lambda line: line["k"] == "lock" and line["do"] == "wait",
+    "gang-atomicity": lambda line: line["k"] == "job",
     "freed-only-by-exit": lambda line: line["k"] == "run",
     "one-bind-per-attempt": lambda line: line["k"] == "place",
-    "applied-alike": lambda line: line["k"] in ("place", "node", "job"),
-    "run-was-placed": lambda line: line["k"] == "run",
+    "deterministic-apply": lambda line: line["k"] in ("place", "node", "job"),
+    "start-requires-placement": lambda line: line["k"] == "run",
     "at-most-one-process": lambda line: line["k"] == "run",
-    "absence-never-stops": lambda line: line["k"] == "run",
+    "no-unrequested-stop": lambda line: line["k"] == "run",
     "no-orphan": lambda line: line["k"] in ("run", "place"),
     "fencing": lambda line: line["k"] == "run",
     "lease-by-quorum": lambda line: line["k"] == "note",
-    "no-late-start": lambda line: line["k"] == "lease",
-    "no-early-loss": lambda line: line["k"] == "lease" and line["do"] == "lost",
+    "no-start-after-lease-expiry": lambda line: line["k"] == "lease",
+    "no-early-node-loss": lambda line: line["k"] == "lease" and line["do"] == "lost",
     "link-cut-silent": lambda line: line["k"] == "fault",
 }
 
 
-def test_every_checker_of_the_cluster_is_tried_blind() -> None:
-    assert set(EVIDENCE) == set(CHECKERS) - {"trace-complete", "own-invariants"}
+def test_every_cluster_checker_has_a_missing_evidence_case() -> None:
+    assert set(EVIDENCE) == set(CHECKERS) - {"trace-complete", "internal-assertions"}
 
 
 @pytest.mark.parametrize("name", EVIDENCE)
-def test_without_its_evidence_a_checker_says_that_it_does_not_know(name: str) -> None:
+def test_checker_reports_unknown_without_evidence(name: str) -> None:
     made = full_run()
     made.remove(EVIDENCE[name])
     found = finding(made, name)
@@ -804,7 +804,7 @@ def test_without_its_evidence_a_checker_says_that_it_does_not_know(name: str) ->
 
 
 @pytest.mark.parametrize("election_ms", [300, 306])
-def test_a_cut_off_leader_is_judged_whatever_its_election_timeout(election_ms: int) -> None:
+def test_partitioned_leader_is_checked_for_any_election_timeout(election_ms: int) -> None:
     """A time-out added to the seconds since 1970 is rounded, some down: those once had nobody judged."""
     made = full_run()
     for line in made.lines("store"):

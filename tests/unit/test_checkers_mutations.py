@@ -1,4 +1,4 @@
-"""Good runs, each spoiled at a random place in the way of one violation: whatever the place, it is found."""
+"""A violation injected at a random position in a valid trace is always detected."""
 
 from __future__ import annotations
 
@@ -163,9 +163,9 @@ MUTATIONS: list[tuple[Mutation, str, str]] = [
     (commit_hole, "long", "commit-contiguous"),
     (voted_for_another, "full", "vote-once"),
     (leads_too, "full", "election-safety"),
-    (one_replica_differs, "long", "applied-alike"),
+    (one_replica_differs, "long", "deterministic-apply"),
     (two_bookings, "long", "capacity"),
-    (never_placed, "long", "run-was-placed"),
+    (never_placed, "long", "start-requires-placement"),
     (answer_forgotten, "long", "no-acknowledged-placement-lost"),
     (freed_before_its_end, "long", "freed-only-by-exit"),
     (runs_twice, "full", "at-most-one-process"),
@@ -174,13 +174,13 @@ MUTATIONS: list[tuple[Mutation, str, str]] = [
     (status_again, "full", "status-in-order"),
     (another_digest, "full", "equal-digests"),
     (lower_token, "full", "at-most-one-effect"),
-    (lost_sooner, "full", "no-early-loss"),
-    (counted_longer, "full", "lease-from-send"),
+    (lost_sooner, "full", "no-early-node-loss"),
+    (counted_longer, "full", "lease-starts-at-send"),
 ]
 
 
 @pytest.mark.parametrize(("spoil", "run", "invariant"), MUTATIONS, ids=[f"{m.__name__}-{n}" for m, _, n in MUTATIONS])
-def test_wherever_a_good_run_is_spoiled_it_is_found(spoil: Mutation, run: str, invariant: str) -> None:
+def test_violation_is_found_at_any_position(spoil: Mutation, run: str, invariant: str) -> None:
     for seed in range(SEEDS):
         dice, made = Random(f"{spoil.__name__}:{seed}"), good(run)
         spoil(dice, made)
@@ -189,7 +189,7 @@ def test_wherever_a_good_run_is_spoiled_it_is_found(spoil: Mutation, run: str, i
         assert found.refs
 
 
-def test_the_runs_are_good() -> None:
+def test_unmodified_runs_pass() -> None:
     for name in ("full", "long"):
         for invariant, checker in CHECKERS.items():
             assert checker(_trace(good(name))).ok is not False, invariant

@@ -1,4 +1,4 @@
-"""Rules about applying, over what the real state tells: nothing against it, and something against one with a bug."""
+"""The scheduler checkers accept the real state machine's events and reject those of a buggy one."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def lived(seed: int) -> Told:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_rules_have_nothing_to_say_against_the_real_state(seed: int) -> None:
+def test_real_state_machine_passes_the_checkers(seed: int) -> None:
     world = lived(seed)
     for rule in RULES:
         found = world.finding(rule)
@@ -80,7 +80,7 @@ def test_the_rules_have_nothing_to_say_against_the_real_state(seed: int) -> None
         assert found.checked > 3
 
 
-def test_a_node_filled_beyond_what_its_pool_offers_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_allocated_beyond_its_overcommit_limit_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it offers in truth: nobody told the trace that it is more."""
 
     def filled(told: bool) -> Finding:
@@ -98,7 +98,7 @@ def test_a_node_filled_beyond_what_its_pool_offers_is_found(monkeypatch: pytest.
     assert filled(told=False).ok is False
 
 
-def test_allocations_that_are_taken_away_and_come_back_are_counted_anew() -> None:
+def test_attempt_numbers_restart_after_scaling_down_and_up() -> None:
     world = Told("a1")
     world.submit(job(replicas=2))
     world.schedule()
@@ -109,7 +109,7 @@ def test_allocations_that_are_taken_away_and_come_back_are_counted_anew() -> Non
     assert world.finding("one-bind-per-attempt").ok is True
 
 
-def test_what_a_change_of_its_own_job_stops_is_displaced_by_nobody() -> None:
+def test_stop_caused_by_a_job_update_is_not_a_preemption() -> None:
     """Whoever needs the room waits for it, and takes nothing from the disruption budget."""
     world = Told("a1", cpu=200)
     world.submit(job("low", replicas=2, available_min=1))
@@ -119,15 +119,15 @@ def test_what_a_change_of_its_own_job_stops_is_displaced_by_nobody() -> None:
     world.submit(job("low", replicas=2, available_min=1, command=("/bin/other",)))
     world.submit(job("high", cpu_millicores=200, priority=1))
     assert [(kind, fields["victims"]) for kind, fields in world.schedule().changes] == [("preempt", [])]
-    assert world.finding("budgets-kept").ok is not False
+    assert world.finding("disruption-budget").ok is not False
 
 
-def test_rows_that_are_not_given_back_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leaked_rows_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Table, "free_many", lambda self, rows: None)
     assert lived(1).finding("no-slot-leaked").ok is False
 
 
-def test_reports_that_overtake_each_other_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reordered_reports_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert is_news is reporting.is_news
     monkeypatch.setattr(reporting, "is_news", lambda *anything: True)
     assert lived(1).finding("status-in-order").ok is False

@@ -20,7 +20,7 @@ EXIT = {"code": None, "signal": 15, "reason": "lease", "status_known": True}
 
 
 class Run:
-    """Events at given milliseconds."""
+    """A builder for a trace with events at given milliseconds."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -47,7 +47,7 @@ class Run:
 fencing = RuleChecker(Fencing)
 
 
-def test_one_after_the_other_is_a_gap_and_no_violation():
+def test_consecutive_attempts_have_a_gap_and_no_violation():
     trace = Run().start(10, "a1", 5).end(100, "a1", 5).start(250, "a2", 9).trace
     ((older, newer),) = successions(trace)
     assert (overlap_ms(older, newer), gap_ms(older, newer)) == (0, 150)
@@ -55,7 +55,7 @@ def test_one_after_the_other_is_a_gap_and_no_violation():
     assert (found.ok, found.checked) == (True, 1)
 
 
-def test_two_at_once_is_told_with_both_nodes_and_the_time():
+def test_double_run_is_reported_with_both_nodes_and_its_duration():
     trace = Run().start(10, "a1", 5).start(60, "a2", 9).end(100, "a1", 5).trace
     found = at_most_one_process(trace)
     assert found.ok is False
@@ -73,7 +73,7 @@ def test_two_attempts_on_one_node_must_not_overlap_either():
 
 
 @pytest.mark.parametrize("told", [{"do": "marks", "taints": ["skerry/out-of-service:NoExecute"]}, {"do": "removed"}])
-def test_what_keeps_running_without_a_lease_is_replaced_only_when_an_operator_has_given_its_node_up(told):
+def test_keep_allocation_may_be_replaced_only_after_its_node_is_declared_off(told):
     run = Run().start(10, "a1", 5, on_disconnect="keep")
     assert at_most_one_process(run.start(60, "a2", 9).end(100, "a1", 5).trace).ok is False
     run = Run().start(10, "a1", 5, on_disconnect="keep")
@@ -81,7 +81,7 @@ def test_what_keeps_running_without_a_lease_is_replaced_only_when_an_operator_ha
     assert at_most_one_process(run.start(60, "a2", 9).end(100, "a1", 5).trace).ok is None
 
 
-def test_what_an_operator_frees_by_removing_a_node_is_not_held_against_the_cluster():
+def test_capacity_freed_by_removing_a_node_is_no_violation():
     def freed(do: str) -> bool | None:
         run = Run().start(10, "a1", 5).at(50, "n1", "node", do=do, node="a1", index=7)
         run.at(50, "n1", "place", do="release", allocation="default/r-0.0", epoch=5, index=7)
@@ -90,14 +90,14 @@ def test_what_an_operator_frees_by_removing_a_node_is_not_held_against_the_clust
     assert [freed(do) for do in ("register", "removed")] == [False, None]
 
 
-def test_an_end_that_a_kill_took_with_it_is_unknown():
+def test_exit_lost_in_a_kill_is_unknown():
     run = Run().start(10, "a1", 5).at(20, "client", "fault", id="k", kind="kill", target="a1", args={}, by={})
     found = at_most_one_process(run.start(4000, "a2", 9).trace)
     assert found.ok is None
     assert "not in the trace" in found.detail
 
 
-def test_an_adopted_attempt_goes_on_where_it_was():
+def test_adoption_continues_the_same_attempt():
     trace = Run().start(10, "a1", 5).at(50, "a1", "run", do="adopt", allocation="default/r-0.0", epoch=5).trace
     assert [len(found) for found in attempts(trace).values()] == [1]
 
@@ -118,7 +118,7 @@ def _stopped(run: Run) -> bool | None:
         ("place", {"do": "bind", "index": 9, "allocation": "default/r-0.0", "epoch": 9, "node": "a2"}),
     ],
 )
-def test_a_committed_order_accounts_for_a_stop(kind, fields):
+def test_committed_change_explains_a_stop(kind, fields):
     assert _stopped(Run().start(10, "a1", 5).at(50, "n1", kind, **fields)) is True
 
 
@@ -147,11 +147,11 @@ def test_a_committed_order_accounts_for_a_stop(kind, fields):
         "too-late",
     ],
 )
-def test_what_orders_something_else_does_not_account_for_a_stop(ms, kind, fields):
+def test_unrelated_change_does_not_explain_a_stop(ms, kind, fields):
     assert _stopped(Run().start(10, "a1", 5).at(ms, "n1", kind, **fields)) is False
 
 
-def test_a_sandboxer_that_ends_in_order_may_stop_its_workloads():
+def test_sandboxer_may_stop_workloads_on_shutdown():
     assert _stopped(Run().start(10, "a1", 5).at(50, "a1", "note", text="sandboxer stops its workloads")) is True
     assert _stopped(Run().start(10, "a1", 5).at(50, "a2", "note", text="sandboxer stops its workloads")) is False
 
@@ -162,7 +162,7 @@ def test_a_timeout_accounts_for_the_stop_of_its_own_attempt():
     assert _stopped(Run().start(10, "a1", 5).stop(99, "a2", 5, "timeout")) is False
 
 
-def test_a_fence_needs_a_lease_that_ran_out_and_was_not_given_anew():
+def test_fencing_requires_an_expired_and_unrenewed_lease():
     def fenced(*leases: tuple[int, str]) -> bool | None:
         run = Run().start(10, "a1", 5)
         for ms, do in leases:
@@ -174,13 +174,13 @@ def test_a_fence_needs_a_lease_that_ran_out_and_was_not_given_anew():
     assert fenced((50, "expire"), (80, "grant")) is False
 
 
-def test_tokens_of_an_allocation_only_rise_on_a_node():
+def test_allocation_tokens_only_increase_on_a_node():
     assert fencing(Run().start(10, "a1", 5).end(20, "a1", 5).start(30, "a1", 9).trace).ok is True
     assert fencing(Run().start(10, "a1", 9).end(20, "a1", 9).start(30, "a1", 5).trace).ok is False
     assert fencing(Run().start(10, "a1", 9).end(20, "a1", 9).start(30, "a2", 5).trace).ok is True
 
 
-def test_a_start_may_be_told_after_the_stop_of_what_was_let_through_but_never_after_its_exit():
+def test_start_may_be_traced_after_its_stop_but_not_after_its_exit():
     assert fencing(Run().stop(10, "a1", 5).start(11, "a1", 5).trace).ok is True
     assert fencing(Run().stop(10, "a1", 5, "fenced").start(11, "a1", 5).trace).ok is True
     assert fencing(Run().stop(10, "a1", 6).start(11, "a1", 5).trace).ok is False
@@ -188,14 +188,14 @@ def test_a_start_may_be_told_after_the_stop_of_what_was_let_through_but_never_af
     assert fencing(Run().start(9, "a1", 5).stop(10, "a1", 5).end(11, "a1", 5).start(12, "a1", 5).trace).ok is False
 
 
-def test_what_needs_a_lease_does_not_start_without_one():
+def test_attempt_that_needs_a_lease_does_not_start_without_one():
     expired = Run().at(10, "a1", "lease", do="expire", node="a1")
     assert fencing(expired.start(20, "a1", 5, on_disconnect="stop").trace).ok is False
     kept = Run().at(10, "a1", "lease", do="expire", node="a1")
     assert fencing(kept.start(20, "a1", 5, on_disconnect="keep").trace).ok is True
 
 
-def test_the_metrics_tell_how_soon_others_took_over_and_the_gap():
+def test_metrics_report_replacement_time_and_gap():
     run = Run().start(0, "a1", 5)
     run.at(
         100, "client", "fault", id="r-i:a1", kind="isolate", target="a1", args={"links": []}, by={"rule": "scenario"}
@@ -216,7 +216,7 @@ def test_a_restart_on_the_same_node_is_no_replacement():
     assert metrics(run.trace, "r")["gap_ms"] is None
 
 
-def test_the_story_tells_the_fence_the_loss_and_the_takeover():
+def test_summary_reports_fencing_node_loss_and_replacement():
     run = Run().start(0, "a1", 5).at(1000, "a1", "lease", do="expire", node="a1", fenced=1)
     run.stop(1001, "a1", 5, "fenced").end(1010, "a1", 5)
     run.at(1500, "n1", "lease", do="lost", node="a1", silent_ms=1500)
@@ -225,15 +225,15 @@ def test_the_story_tells_the_fence_the_loss_and_the_takeover():
     trace = run.trace
     texts = [each.sentence.text for tell in (leases.expiries, leases.losses, leases.takeovers) for each in tell(trace)]
     assert texts == [
-        "The lease of a1 ran out before it was renewed: it ended 1 workload by itself, so that none runs twice.",
-        "Node a1 was declared lost at index 8 by n1, which had not heard it for 1500 ms.",
-        "Node a1 was removed at index 9, as one that never comes back.",
-        "1 allocation of default/r-0 went on from a1 to a2, at least 590 ms after the old process had ended.",
+        "The lease of a1 expired: it fenced 1 workload to prevent a double run.",
+        "Node a1 was declared lost at index 8 by n1, which had not heard from it for 1500 ms.",
+        "Node a1 was permanently removed at index 9.",
+        "1 allocation of default/r-0 moved from a1 to a2, at least 590 ms after the old process exited.",
     ]
 
 
 @pytest.mark.parametrize(("lost", "fine"), [("a1", True), ("a2", False), ("", False)])
-def test_an_attempt_is_bound_again_only_in_front_of_one_on_a_lost_node(lost, fine):
+def test_allocation_is_rebound_only_if_its_live_attempt_is_on_a_lost_node(lost, fine):
     run = Run()
     place = {"allocation": "default/r-0.0", "job": "default/r-0", "requests": {}, "ports": [], "by": "n1"}
     run.at(1, "n1", "place", do="bind", index=5, attempt=1, epoch=5, node="a1", **place)
@@ -265,7 +265,7 @@ def stops(n: int, at_ms: int) -> Event:
     return Event((at_ms << 16) + n, "a1", "box", n, at_ms / 1000, "run", fields)
 
 
-def test_within_a_millisecond_the_order_of_agent_and_sandboxer_says_nothing() -> None:
+def test_agent_and_sandboxer_events_within_a_millisecond_are_unordered() -> None:
     ended = Trace([lease(1, 50, "expire", inc="box"), lease(2, 50, "grant", 900), stops(3, 50)])
     assert absence_never_stops(ended).ok is True
     later = Trace([lease(1, 50, "expire", inc="box"), lease(1, 51, "grant", 900), stops(2, 52)])
@@ -298,7 +298,7 @@ def registered(at_ms: int, replica: str, index: int, installation: str) -> Event
     return told(at_ms, replica, "r", "node", do="register", node="a1", index=index, installation=installation)
 
 
-def test_tokens_begin_anew_on_a_node_with_another_directory_and_only_there() -> None:
+def test_tokens_reset_only_on_a_node_with_a_new_data_directory() -> None:
     run = [registered(1, "n1", 3, "one"), ran(10, "start"), ran(20, "exit")]
     again = [*run, ran(40, "start")]
     assert fencing(Trace(again)).ok is False
@@ -316,14 +316,14 @@ def test_an_attempt_that_ran_twice_has_two_spans() -> None:
     assert at_most_one_process(Trace([*run, *other])).ok is False
 
 
-def test_an_attempt_that_never_ended_meets_more_than_the_next_one() -> None:
+def test_attempt_without_an_exit_overlaps_all_later_attempts() -> None:
     long = [ran(10, "start", "a1", 4), ran(90, "exit", "a1", 4)]
     short = [ran(20, "start", "a2", 5), ran(30, "exit", "a2", 5), ran(50, "start", "a3", 6), ran(60, "exit", "a3", 6)]
     found = at_most_one_process(Trace([*long, *short]))
     assert (found.ok, "(and 1 more)" in found.detail) == (False, True)
 
 
-def test_a_late_sandboxer_lets_an_older_lease_run_out_and_goes_on_under_the_newer_one() -> None:
+def test_late_expiry_of_an_older_lease_does_not_affect_the_newer_one() -> None:
     def lease_at(at_ms: int, inc: str, do: str, deadline_ns: int) -> Event:
         return told(at_ms, "a1", inc, "lease", do=do, deadline_ns=deadline_ns, left_ms=900)
 
@@ -334,7 +334,7 @@ def test_a_late_sandboxer_lets_an_older_lease_run_out_and_goes_on_under_the_newe
 
 
 @pytest.mark.parametrize(("second", "fits"), [(500, True), (600, False)])
-def test_shares_of_a_gpu_that_are_more_than_one_are_noticed(second: int, fits: bool) -> None:
+def test_over_allocated_gpu_is_found(second: int, fits: bool) -> None:
     run = Run().at(0, "n1", "node", do="register", index=1, node="a1", capacity={"cpu_millicores": 4000})
     for index, share in ((2, 500), (3, second)):
         run.at(

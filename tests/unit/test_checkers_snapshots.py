@@ -1,4 +1,4 @@
-"""Traces of replicas that begin with a snapshot, or take one: no false alarm, and no hiding behind it."""
+"""Snapshot installs neither cause false violations nor hide real ones."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def broken(made: TraceMaker, directory: Path) -> list[str]:
     return sorted(finding.name for finding in check_trace(made.trace(directory)).violated)
 
 
-def test_an_honest_run_with_snapshots_raises_no_alarm(tmp_path: Path) -> None:
+def test_valid_run_with_snapshots_passes(tmp_path: Path) -> None:
     assert broken(run(), tmp_path) == []
 
 
@@ -103,10 +103,10 @@ def lost_behind_it(made: TraceMaker) -> None:
         (gap_behind_it, ["commit-contiguous"]),
         (going_back, ["commit-contiguous"]),
         (no_snapshot_after_all, ["commit-contiguous"]),
-        (lost_behind_it, ["applied-alike", "no-acknowledged-placement-lost"]),
+        (lost_behind_it, ["deterministic-apply", "no-acknowledged-placement-lost"]),
     ],
 )
-def test_a_forgery_is_named(forge: Callable[[TraceMaker], None], names: list[str], tmp_path: Path) -> None:
+def test_forged_trace_is_detected(forge: Callable[[TraceMaker], None], names: list[str], tmp_path: Path) -> None:
     made = run()
     forge(made)
     found = broken(made, tmp_path)
@@ -124,20 +124,20 @@ def refetched(made: TraceMaker, node: str, index: int) -> None:
     made.emit(node, "apply", first=index + 1, index=last, ph=made.hashes[last])
 
 
-def test_a_state_that_is_fetched_anew_is_applied_again_from_its_snapshot(tmp_path: Path) -> None:
+def test_refetched_state_reapplies_entries_from_its_snapshot(tmp_path: Path) -> None:
     made = run()
     refetched(made, "n1", 4)
     assert broken(made, tmp_path) == []
 
 
-def test_what_is_applied_again_must_be_what_the_others_applied(tmp_path: Path) -> None:
+def test_reapplied_entries_must_match_other_replicas(tmp_path: Path) -> None:
     made = run()
     refetched(made, "n1", 4)
     made.lines("place", "n1")[-1]["node"] = "a9"
-    assert broken(made, tmp_path) == ["applied-alike"]
+    assert broken(made, tmp_path) == ["deterministic-apply"]
 
 
-def test_applying_again_without_a_new_state_is_a_violation(tmp_path: Path) -> None:
+def test_reapplying_without_a_snapshot_is_a_violation(tmp_path: Path) -> None:
     made = run()
     refetched(made, "n1", 4)
     made.remove(lambda line: line["k"] == "disk" and line["op"] == "state-refetch")

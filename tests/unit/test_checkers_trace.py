@@ -1,4 +1,4 @@
-"""Each checker passes an honest trace and names the events of a forged one; lost tails raise no alarm."""
+"""Checkers on trace files: valid traces pass, forged ones fail, and truncated ones cause no false violations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def finding(made: TraceMaker, directory: Path, name: str) -> tuple[bool | None, 
     return found.ok, found.detail
 
 
-def test_an_honest_run_passes_every_checker_and_is_not_weak(tmp_path: Path) -> None:
+def test_valid_run_passes_every_checker_and_is_not_weak(tmp_path: Path) -> None:
     result = check(good_run(), tmp_path)
     assert result.violated == ()
     assert result.ok
@@ -40,7 +40,7 @@ def test_an_honest_run_passes_every_checker_and_is_not_weak(tmp_path: Path) -> N
     assert result.events == len(good_run().lines())
 
 
-# -- forgeries: each changes the trace as a careful forger would, numbering anew -------------------
+# -- forgeries: each one edits the trace and renumbers its events -------------------
 
 
 def second_leader(made: TraceMaker) -> None:
@@ -222,7 +222,7 @@ FORGERIES: list[tuple[Callable[[TraceMaker], None], str]] = [
     (double_vote, "vote-once"),
     (vote_after_restart, "vote-once"),
     (voted_for_less, "votes-up-to-date"),
-    (term_falls, "terms-rise"),
+    (term_falls, "term-monotonic"),
     (other_log, "log-matching"),
     (other_commit, "log-matching"),
     (commit_without_quorum, "commit-by-quorum"),
@@ -233,22 +233,22 @@ FORGERIES: list[tuple[Callable[[TraceMaker], None], str]] = [
     (request_twice, "one-effect-per-request"),
     (node_over_capacity, "capacity"),
     (one_replica_over_capacity, "capacity"),
-    (one_replica_over_capacity, "applied-alike"),
+    (one_replica_over_capacity, "deterministic-apply"),
     (port_twice, "capacity"),
     (bound_twice, "one-bind-per-attempt"),
     (bound_over_a_live_attempt, "one-bind-per-attempt"),
-    (another_node_on_one_replica, "applied-alike"),
-    (ran_unplaced, "run-was-placed"),
-    (ran_elsewhere, "run-was-placed"),
+    (another_node_on_one_replica, "deterministic-apply"),
+    (ran_unplaced, "start-requires-placement"),
+    (ran_elsewhere, "start-requires-placement"),
     (bytes_crossed, "link-cut-silent"),
     (message_crossed, "link-cut-silent"),
     (events_removed, "trace-complete"),
-    (overwritten, "committed-kept"),
-    (forgotten_after_restart, "committed-kept"),
-    (own_report, "own-invariants"),
-    (job_quarantined, "own-invariants"),
+    (overwritten, "commit-durability"),
+    (forgotten_after_restart, "commit-durability"),
+    (own_report, "internal-assertions"),
+    (job_quarantined, "internal-assertions"),
     (two_at_once, "at-most-one-process"),
-    (stopped_by_nobody, "absence-never-stops"),
+    (stopped_by_nobody, "no-unrequested-stop"),
     (old_token, "fencing"),
 ]
 
@@ -291,7 +291,7 @@ def test_the_lost_tail_of_a_killed_replica_raises_no_alarm(node: str, lost: int,
 
 
 @pytest.mark.parametrize("cut", [1, 10, 50])
-def test_a_last_line_cut_in_the_middle_means_an_unknown_tail(cut: int, tmp_path: Path) -> None:
+def test_incomplete_last_line_marks_the_trace_as_truncated(cut: int, tmp_path: Path) -> None:
     made = good_run()
     made.write(tmp_path)
     file = tmp_path / "n3-00000002.jsonl"
@@ -311,17 +311,17 @@ def upgraded(made: TraceMaker, node: str) -> None:
         made.emit(each, "digest", index=3, digest="b:1" if each == node else "a:2")
 
 
-def test_replicas_of_two_programs_raise_no_alarm_by_what_only_one_tells(tmp_path: Path) -> None:
+def test_field_traced_by_only_one_version_is_ignored(tmp_path: Path) -> None:
     made = good_run()
     upgraded(made, "n2")
     assert check(made, tmp_path).violated == ()
 
 
-def test_replicas_of_two_programs_still_have_to_agree(tmp_path: Path) -> None:
+def test_replicas_of_different_versions_must_still_agree(tmp_path: Path) -> None:
     made = good_run()
     upgraded(made, "n2")
     another_node_on_one_replica(made)
-    assert "applied-alike" in broken(made, tmp_path)
+    assert "deterministic-apply" in broken(made, tmp_path)
 
 
 def test_dropped_events_with_a_note_raise_no_alarm(tmp_path: Path) -> None:
@@ -362,7 +362,7 @@ def test_a_cut_off_leaders_own_entry_at_a_committed_index_is_no_loss(tmp_path: P
     assert broken(made, tmp_path) == {}
 
 
-def test_an_unanswered_request_that_happened_is_no_loss(tmp_path: Path) -> None:
+def test_applied_request_without_a_response_is_not_a_lost_write(tmp_path: Path) -> None:
     made = good_run()
     made.submit(ALL, "default/quiet", "r9", answered=False)
     assert broken(made, tmp_path) == {}
@@ -432,21 +432,21 @@ def test_a_run_without_faults_or_operations_is_weak(tmp_path: Path) -> None:
     made.elect("n1", ALL)
     result = check(made, tmp_path)
     assert result.ok
-    assert set(result.weak) == {"no fault was injected", "no operation was answered"}
+    assert set(result.weak) == {"no fault was injected", "no operation succeeded"}
     unchecked = next(each for each in result.invariants if each.name == "capacity")
     assert (unchecked.ok, unchecked.checked) == (None, 0)
 
 
-def test_a_run_without_the_files_of_a_voter_is_weak_and_its_story_says_so(tmp_path: Path) -> None:
+def test_run_without_a_voters_files_is_weak_and_the_summary_says_so(tmp_path: Path) -> None:
     folder = good_run().write(tmp_path)
     for file in folder.glob("n3-*.jsonl"):
         file.unlink()
     result = check_directory(folder)
-    assert result.weak == ("the configuration also names n3, of which nothing is here",)
-    assert "The configuration also names n3, of which nothing is here." in explain_directory(folder)[0].text
+    assert result.weak == ("the configuration also names n3, whose trace is missing",)
+    assert "The configuration also names n3, whose trace is missing." in explain_directory(folder)[0].text
 
 
-def test_a_trace_of_nothing_but_its_meta_line_is_not_ok_in_consensus(tmp_path: Path) -> None:
+def test_trace_with_only_a_meta_event_does_not_pass(tmp_path: Path) -> None:
     made = TraceMaker()
     made.start("n1", "00000000")
     result = check_trace(made.trace(tmp_path), ["election-safety", "capacity", "commit-by-quorum"])
@@ -454,7 +454,7 @@ def test_a_trace_of_nothing_but_its_meta_line_is_not_ok_in_consensus(tmp_path: P
     assert "nothing was committed" in result.weak
 
 
-def test_an_unknown_invariant_is_refused(tmp_path: Path) -> None:
+def test_unknown_invariant_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioInvalid, match="no invariant 'nonsense'"):
         check_trace(good_run().trace(tmp_path), ["nonsense"])
 
@@ -462,7 +462,7 @@ def test_an_unknown_invariant_is_refused(tmp_path: Path) -> None:
 # -- the reader ----------------------------------------------------------------------------------
 
 
-def test_events_of_all_files_are_merged_by_hybrid_clock_node_life_and_number(tmp_path: Path) -> None:
+def test_events_are_merged_by_hybrid_clock_node_incarnation_and_number(tmp_path: Path) -> None:
     trace = good_run().trace(tmp_path)
     keys = [(event.hlc, event.n, event.inc, event.i) for event in trace]
     assert keys == sorted(keys)
@@ -491,8 +491,8 @@ def test_a_damaged_line_is_an_error_that_names_file_and_line(line: str, words: s
     assert words in str(refused.value)
 
 
-def test_a_folder_without_traces_and_an_endless_line_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(TraceUnreadable, match="not a folder"):
+def test_empty_directory_and_oversized_line_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(TraceUnreadable, match="not a directory"):
         read_trace(tmp_path / "none")
     with pytest.raises(TraceUnreadable, match="no trace"):
         read_trace(tmp_path)
@@ -508,7 +508,7 @@ def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
         read_trace(tmp_path)
 
 
-def test_rolled_files_of_one_life_are_one_life(tmp_path: Path) -> None:
+def test_rotated_files_belong_to_one_incarnation(tmp_path: Path) -> None:
     made = good_run()
     made.write(tmp_path)
     file = tmp_path / "n1-00000000.jsonl"
@@ -526,7 +526,7 @@ def test_a_majority_side_alone_proves_its_commits(tmp_path: Path) -> None:
     assert broken(made, tmp_path) == {}
 
 
-def test_a_log_that_was_rewritten_without_a_mark_counts_for_a_commit_within() -> None:
+def test_overwritten_log_without_a_mark_counts_towards_a_commit() -> None:
     """n1 had 35 of a deposed leader, then took 22 to 53 in one piece, and its leader's own disk was slower."""
     told = [
         ("n1", 1, "append", {"first": 1, "index": 35, "ph": "a" * 16}),
@@ -541,7 +541,7 @@ def test_a_log_that_was_rewritten_without_a_mark_counts_for_a_commit_within() ->
     assert found.ok, found.detail
 
 
-def test_a_file_that_was_cut_is_no_longer_whole_and_its_missing_end_breaks_nothing() -> None:
+def test_truncated_file_is_not_lossless_and_causes_no_violation() -> None:
     """The simulator's files say that they hold all; a copy that ended too early does not."""
     told = [
         ("n1", 1, "append", {"first": 1, "index": 1, "ph": "a" * 16}),
@@ -568,7 +568,7 @@ def test_a_write_may_be_committed_first_by_a_replica_whose_file_is_not_there(fou
     assert found.ok is holds, found.detail
 
 
-def test_a_commit_that_claims_endless_entries_is_judged_in_time(tmp_path: Path) -> None:
+def test_commit_with_a_huge_index_range_is_checked_quickly(tmp_path: Path) -> None:
     made = good_run()
     for line in made.lines("commit", "n2"):
         line["first"] = -(1 << 62)
@@ -576,7 +576,7 @@ def test_a_commit_that_claims_endless_entries_is_judged_in_time(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("before", "stepped_down_s", "holds"), [("n2", 10, True), ("n2", 14, False), ("n1", 14, None)])
-def test_an_entry_on_a_hung_disk_is_as_old_as_its_leaders_office(
+def test_entry_on_a_stalled_disk_is_dated_by_its_leaders_step_down(
     before: str, stepped_down_s: int, holds: bool | None
 ) -> None:
     """And nobody has to wait for a lease of its own."""
@@ -593,5 +593,5 @@ def test_an_entry_on_a_hung_disk_is_as_old_as_its_leaders_office(
         Event(at_s * 1000 << 16, node, "1", n, at_s, *rest)
         for n, (node, (at_s, *rest)) in enumerate(zip(nodes, told, strict=True), 1)
     ]
-    (found,) = check_trace(Trace(events), ["old-lease-waited-out"]).invariants
+    (found,) = check_trace(Trace(events), ["leader-lease-wait"]).invariants
     assert found.ok is holds, found.detail

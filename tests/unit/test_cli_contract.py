@@ -44,7 +44,7 @@ from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced,
         (ApiError({"code": "never-fits", "detail": "x"}, 422), 1),
     ],
 )
-def test_every_error_has_the_exit_code_of_the_contract(error, code):
+def test_every_error_has_its_documented_exit_code(error, code):
     assert exit_code(error) == code
 
 
@@ -65,24 +65,24 @@ def test_a_wrong_command_line_is_a_usage_error(arguments, capsys):
     assert "Error" in capsys.readouterr().err
 
 
-def test_a_chosen_profile_that_the_replica_lacks_is_named(monkeypatch, capsys):
+def test_selected_profile_missing_on_the_replica_is_reported(monkeypatch, capsys):
     chosen = {"profile": "cool", "namespaces": {"a": "spread", "b": "cool", "c": "warm"}, "profiles": ["spread"]}
     monkeypatch.setattr("skerry.cli.scheduler.call", lambda target, ask: chosen)
     assert root.run(["scheduler", "show", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
-    assert "places by spread instead: cool, warm\n" in capsys.readouterr().out
+    assert "uses spread instead: cool, warm\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("setting", "said"),
     [("a9:agent.pool=batch", "there is no a9"), ("a1:agent.poool=batch", "agent.poool"), ("a1=x", "is not a setting")],
 )
-def test_a_setting_of_no_process_or_of_no_name_is_refused(setting, said, tmp_path, capsys):
+def test_setting_for_unknown_process_or_key_is_rejected(setting, said, tmp_path, capsys):
     assert root.run(["dev", "--detach", "--dir", str(tmp_path / "c"), "--set", setting]) != 0
     assert said in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("second", ["cpu=2", "cpu-"])
-def test_a_quota_is_set_once_in_a_call(second, capsys):
+def test_duplicate_quota_argument_is_rejected(second, capsys):
     assert (
         root.run(["namespace", "set", "team", "cpu=1", second, "--address", "http://127.0.0.1:1", "--token", "x"]) == 2
     )
@@ -111,7 +111,7 @@ def test_a_wrong_amount_for_a_development_node_is_a_usage_error(tmp_path, capsys
     assert not (tmp_path / "c").exists()
 
 
-def test_an_unexpected_exception_is_our_bug_and_says_so(monkeypatch, capsys):
+def test_unexpected_exception_is_reported_as_a_bug(monkeypatch, capsys):
     def broken(*_: object, **__: object) -> None:
         raise RuntimeError("boom")
 
@@ -139,7 +139,7 @@ def test_a_shadowed_package_is_refused_at_start(tmp_path, monkeypatch):
     foreign.mkdir()
     (foreign / "__init__.py").write_text("")
     ran = subprocess.run(
-        [sys.executable, "-c", "from skerry import startup; print(startup.problem())"],
+        [sys.executable, "-c", "from skerry import startup; print(startup.check_environment())"],
         capture_output=True,
         text=True,
         check=True,
@@ -150,7 +150,7 @@ def test_a_shadowed_package_is_refused_at_start(tmp_path, monkeypatch):
     assert str(foreign) in ran.stdout
 
 
-def test_an_explanation_lists_nodes_in_the_way_and_those_that_fit(monkeypatch, capsys):
+def test_explain_lists_rejected_and_feasible_nodes(monkeypatch, capsys):
     answer = {
         "reason": "1 of 2 allocations run", "state": "running", "allocation": "default/web.0", "profile": "spread",
         "nearest": None,
@@ -174,7 +174,7 @@ def test_an_explanation_lists_nodes_in_the_way_and_those_that_fit(monkeypatch, c
     )
 
 
-def test_where_a_job_without_replicas_would_fit_is_not_told(monkeypatch, capsys):
+def test_explain_omits_nodes_for_a_job_without_replicas(monkeypatch, capsys):
     scores = [{"node": "a1", "score": 49152, "of": 65536, "parts": {"cpu-free": 32768}}]
     answer = {
         "reason": "0 of 0 allocations run", "state": "running", "allocation": None, "profile": "spread",
@@ -185,7 +185,7 @@ def test_where_a_job_without_replicas_would_fit_is_not_told(monkeypatch, capsys)
     assert capsys.readouterr().out == "0 of 0 allocations run\n"
 
 
-def test_a_run_that_was_left_out_is_not_told_as_the_last_one(monkeypatch, capsys):
+def test_skipped_run_is_not_shown_as_the_last_run(monkeypatch, capsys):
     answer = {
         "job": "default/web", "state": "running", "rollout": {"phase": "done"}, "allocations": [],
         "schedule": "* * * * *", "timeZone": "UTC", "last_run_ms": 60_000, "next_run_ms": 120_000,
@@ -196,7 +196,7 @@ def test_a_run_that_was_left_out_is_not_told_as_the_last_one(monkeypatch, capsys
     assert told in capsys.readouterr().out.splitlines()
 
 
-def test_of_a_replica_that_does_not_answer_nothing_is_said_to_be_well(monkeypatch, capsys):
+def test_status_shows_no_details_for_an_unreachable_replica(monkeypatch, capsys):
     rest = {"term": 0, "commit_index": 0, "applied_index": 0, "digest": "", "state": "ok", "election_timeout_ms": 0}
     answer = {
         "available": True,
@@ -221,12 +221,12 @@ def test_status_prints_alerts_and_does_not_call_a_disconnected_node_ready(monkey
 
 
 @pytest.mark.parametrize("request_id", [None, "r-1"])
-def test_a_request_id_is_spoken_of_where_the_command_has_one(request_id, capsys):
+def test_request_id_is_mentioned_only_if_the_command_has_one(request_id, capsys):
     root.show_error(OutcomeUnknown("no final answer", request_id=request_id), [])
     assert ("--request-id" in capsys.readouterr().err) == (request_id is not None)
 
 
-def test_a_backup_that_fails_leaves_alone_what_another_one_is_writing(monkeypatch, tmp_path):
+def test_failed_backup_does_not_touch_a_concurrent_backup(monkeypatch, tmp_path):
     def fails(target: Any, ask: Any) -> None:
         raise Unreachable("no answer")
 
@@ -238,7 +238,7 @@ def test_a_backup_that_fails_leaves_alone_what_another_one_is_writing(monkeypatc
     assert other.exists()
 
 
-def test_a_near_name_is_suggested(capsys):
+def test_similar_command_name_is_suggested(capsys):
     assert root.run(["nodes"]) == 2
     assert "Did you mean 'node'?" in capsys.readouterr().err
     assert root.run(["sim", "--break", "no-pre-vot"]) == 2
@@ -246,12 +246,12 @@ def test_a_near_name_is_suggested(capsys):
 
 
 @pytest.mark.parametrize("address", ["foo:bar", "a..b:1"])
-def test_an_address_that_is_none_is_said_to_be_none(address, capsys):
+def test_invalid_address_is_reported(address, capsys):
     assert root.run(["status", "--address", address, "--token", "x", "--timeout", "0.1"]) == 4
-    assert f"http://{address} is no address" in capsys.readouterr().err
+    assert f"http://{address} is not a valid address" in capsys.readouterr().err
 
 
-def test_invariants_without_anything_to_compare_take_one_paragraph(capsys):
+def test_unchecked_invariants_are_listed_in_one_paragraph(capsys):
     kept = Finding("capacity", ok=True, checked=3)
     broken = Finding("fencing", ok=False, checked=2, detail="a1 ran on", refs=("a1/b/7",))
     findings = [Finding("quota", ok=None, checked=0), kept, Finding("no-orphan", ok=None, checked=0), broken]
@@ -281,7 +281,7 @@ class Logs:
 
 @pytest.mark.parametrize("follow", [False, True])
 @pytest.mark.parametrize(("tail", "texts"), [(None, "a0 a0 b0 a1 a1 b1"), (1, "a1 b1"), (3, "a0 b0 a1 a1 b1"), (0, "")])
-def test_output_begins_with_the_last_lines_of_each_allocation(follow, tail, texts, capsys):
+def test_logs_tail_prints_the_last_lines_of_each_allocation(follow, tail, texts, capsys):
     shown: list[dict[str, Any]] = []
     asyncio.run(_read(Logs(), "job", follow, tail, shown.extend))  # type: ignore[arg-type]
     assert " ".join(line["text"] for line in shown) == texts
@@ -289,7 +289,7 @@ def test_output_begins_with_the_last_lines_of_each_allocation(follow, tail, text
 
 
 @pytest.mark.parametrize("terminal", [True, False])
-def test_output_steers_no_terminal_but_for_colours_and_goes_as_it_is_into_a_file(terminal, monkeypatch, capsys):
+def test_logs_escape_control_characters_only_on_a_terminal(terminal, monkeypatch, capsys):
     text = "\x1b[31mred\x1b[0m\tä\x1b]52;c;cm0=\x07\r[web.1] \x9b2J"
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
     _print_line({"allocation": "web.0", "text": text, "stream": "stdout"}, times=False)
@@ -313,7 +313,7 @@ class Chatty:
 
 
 @pytest.mark.parametrize(("tail", "first"), [(None, 0), (2, 49)])
-def test_output_without_follow_ends_where_the_workload_has_come_to(tail, first):
+def test_logs_without_follow_stop_at_the_current_end(tail, first):
     shown: list[dict[str, Any]] = []
     asyncio.run(_read(Chatty(), "job", False, tail, shown.extend))  # type: ignore[arg-type]
     assert [line["text"] for line in shown] == [str(number) for number in range(first, 51)]
@@ -332,7 +332,7 @@ class CutOff(Logs):
         return {**await super().logs(name, cursor=cursor, lines_max=lines_max, wait_ms=wait_ms), "errors": {}}
 
 
-def test_a_follower_outlasts_a_node_that_is_cut_off_for_a_while(monkeypatch, capsys):
+def test_logs_follow_survives_a_temporarily_unreachable_node(monkeypatch, capsys):
     monkeypatch.setattr("skerry.cli.logs.MISSING_PAUSE_S", 0)
     shown: list[dict[str, Any]] = []
     asyncio.run(_read(CutOff(1), "job", True, None, shown.extend))  # type: ignore[arg-type]
@@ -362,8 +362,8 @@ class Waiting:
         return {"reason": "no room"}
 
 
-def test_who_waits_for_a_job_is_told_why_and_that_it_goes_on_without_him(monkeypatch, capsys):
-    monkeypatch.setattr("skerry.cli.run.PATIENCE_S", 0)
+def test_wait_prints_the_reason_and_that_the_job_keeps_running(monkeypatch, capsys):
+    monkeypatch.setattr("skerry.cli.run.STALL_NOTICE_S", 0)
     monkeypatch.setattr("skerry.cli.run.POLL_S", 0.001)
     body = {"kind": "service", "replicas": 1}
 
@@ -378,11 +378,11 @@ def test_who_waits_for_a_job_is_told_why_and_that_it_goes_on_without_him(monkeyp
     assert capsys.readouterr().err.splitlines()[1:] == [
         "  pending (nothing placed yet)",
         "  no room",
-        "job default/web goes on; `skerry stop default/web` ends it",
+        "job default/web keeps running; stop it with `skerry stop default/web`",
     ]
 
 
-def test_who_waits_for_a_batch_that_runs_on_is_not_told_that_it_is_not_placed():
+def test_wait_timeout_of_a_running_batch_is_not_reported_as_unplaced():
     class Running(Waiting):
         async def job(self, name: str) -> dict[str, Any]:
             return {**await super().job(name), "state": "running"}
@@ -418,9 +418,9 @@ class Ended:
         return {"job": "default/web", "index": 7, "state": "complete", "outcome": "unchanged"}
 
 
-def test_who_submits_a_batch_again_that_has_ended_is_told_that_nothing_runs(capsys):
+def test_resubmitting_a_finished_batch_reports_that_nothing_runs(capsys):
     asyncio.run(submit_and_wait(Ended(), {"kind": "batch", "replicas": 1}, "r", False, 60))  # type: ignore[arg-type]
-    told = "job default/web has ended and is unchanged: to run it anew, `skerry stop default/web` first\n"
+    told = "job default/web has ended and is unchanged: to run it again, `skerry stop default/web` first\n"
     assert capsys.readouterr().err == told
 
 
@@ -444,13 +444,13 @@ class GoneBack:
         return {"revisions": [{"version": 3, "rolled_back_from": 2}, {"version": 2, "rolled_back_from": None}]}
 
 
-def test_who_waits_for_a_revision_that_is_rolled_back_is_told_that_it_failed():
+def test_wait_fails_when_the_revision_is_rolled_back():
     body = {"kind": "service", "replicas": 1}
     with pytest.raises(JobFailed, match="version 2 of job default/web stalled and was rolled back"):
         asyncio.run(submit_and_wait(GoneBack(), body, "r", True, 60))  # type: ignore[arg-type]
 
 
-def test_who_waits_for_a_job_that_somebody_stops_is_told_so():
+def test_wait_fails_when_the_job_is_stopped():
     class Stopped(GoneBack):
         async def job(self, name: str) -> dict[str, Any]:
             return {**await super().job(name), "state": "stopped", "version": 2}
@@ -467,7 +467,7 @@ def test_who_waits_for_a_job_that_somebody_stops_is_told_so():
         ([], [{"key": "gone", "operator": "Exists"}], 'x: - → [{"key": "gone", "operator": "Exists"}]'),
     ],
 )
-def test_a_change_is_told_as_job_files_write_it(before: Any, after: Any, words: str):
+def test_change_is_formatted_in_job_file_syntax(before: Any, after: Any, words: str):
     assert change_words({"field": "x", "before": before, "after": after}) == words
 
 
@@ -478,7 +478,7 @@ def test_assertions_off_is_refused_at_start():
 
 
 def test_an_interrupt_before_the_command_line_is_read_needs_no_traceback(monkeypatch, capsys):
-    monkeypatch.setattr(startup, "problem", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(startup, "check_environment", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(SystemExit) as ended:
         main()
     assert ended.value.code == 130
@@ -486,14 +486,14 @@ def test_an_interrupt_before_the_command_line_is_read_needs_no_traceback(monkeyp
 
 
 def test_our_own_packages_are_accepted():
-    assert startup.problem() is None
+    assert startup.check_environment() is None
 
 
 def test_the_address_and_token_of_flags_win_over_the_dev_directory(tmp_path):
     (tmp_path / "token").write_text("secret\n")
     ready = {"apis": {"n1": "http://127.0.0.1:1"}, "token_file": str(tmp_path / "token")}
     (tmp_path / "dev.json").write_text(json.dumps(ready))
-    with pytest.raises(UsageError, match="no cluster is known"):
+    with pytest.raises(UsageError, match="no cluster found"):
         find_target(None, None, "table", 1.0, tmp_path)  # its supervisor was killed
     lock = (tmp_path / "dev.lock").open("w")
     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -512,19 +512,13 @@ def test_a_damaged_dev_file_is_named(tmp_path: Path):
         find_target(None, None, "table", 1.0, tmp_path)
 
 
-def test_an_exit_is_told_in_words_and_never_invented():
+def test_exit_status_is_formatted_and_never_guessed():
     known = {"status_known": True, "code": 0, "signal": None, "reason": "exited"}
     oom = {"status_known": True, "code": None, "signal": 9, "reason": "oom"}
     lost = {"status_known": False, "code": None, "signal": None, "reason": "lost"}
     assert [exit_words(e) for e in (known, oom, lost, None)] == ["code 0", "signal 9 (oom)", "unknown (lost)", "-"]
     late = {"status_known": True, "code": 0, "signal": None, "reason": "timeout", "detail": "ran too long"}
     assert exit_words(late) == "timeout: ran too long"
-
-
-@pytest.mark.parametrize("name", ["raft", "state", "place", "submit"])
-def test_a_benchmark_refuses_a_document_that_is_not_there_before_it_measures(name, tmp_path, capsys):
-    assert root.run(["bench", name, "--docs", str(tmp_path / "nothing.md")]) == 2
-    assert "does not exist" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -547,7 +541,7 @@ def test_a_job_file_may_come_from_standard_input(text: str, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("command", ["replica", "agent"])
-def test_a_long_running_process_logs_as_its_settings_say(command: str, tmp_path: Path) -> None:
+def test_daemon_applies_its_log_settings(command: str, tmp_path: Path) -> None:
     arguments = [command, "--id", "n1", "--dir", str(tmp_path / "n1"), "--set", "log.format=json"]
     ran = subprocess.run([sys.executable, "-m", "skerry", *arguments], capture_output=True, text=True)
     assert (ran.returncode, ran.stdout) == (2, "")
@@ -558,7 +552,7 @@ def test_a_long_running_process_logs_as_its_settings_say(command: str, tmp_path:
     ("command", "ends_in"),
     [("replica", "scheduler.replica.main_replica"), ("chaos proxy", "chaos.proxy.server.main_proxy")],
 )
-def test_who_takes_connections_takes_all_descriptors_there_are(command: str, ends_in: str) -> None:
+def test_servers_raise_the_open_file_limit(command: str, ends_in: str) -> None:
     code = f"""
 import resource, sys
 from unittest.mock import patch

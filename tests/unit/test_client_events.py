@@ -1,4 +1,4 @@
-"""A reader of events gets each change once, whichever replicas die meanwhile."""
+"""The event stream delivers each change exactly once, even when replicas fail."""
 
 from __future__ import annotations
 
@@ -33,20 +33,20 @@ def after(since: int) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("seen", range(len(ALL) + 1))
-def test_a_replica_that_dies_anywhere_is_followed_by_one_that_goes_on_there(seen: int) -> None:
+def test_stream_resumes_at_any_point_on_another_replica(seen: int) -> None:
     following = Following(0)
     first = told(following, after(following.since())[:seen])
     assert first + told(following, after(following.since())) == "abcde"
 
 
-def test_what_a_replica_repeats_that_is_behind_is_no_news() -> None:
+def test_events_repeated_by_a_lagging_replica_are_skipped() -> None:
     following = Following(0)
     told(following, [*ALL, {"k": "heartbeat", "index": 4}])
     assert following.since() == 4
     assert told(following, [{"k": "gap", "index": 1}, *ALL[1:], change(5, "f")]) == "f"
 
 
-def test_a_gap_is_told_and_the_last_words_of_a_replica_are_not() -> None:
+def test_gap_is_delivered_but_end_of_stream_is_not() -> None:
     following = Following(9)
     assert told(following, [{"k": "gap", "index": 2}, change(3, "b"), {"k": "end", "index": 3}]) == "gapb"
     assert following.since() == 3
@@ -66,8 +66,8 @@ def tells(events: list[dict[str, Any]]) -> Answer:
     return answer
 
 
-async def test_events_go_on_at_another_replica_and_end_when_none_has_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "EVENTS_SILENCE_S", 0.2)
+async def test_events_fail_over_and_end_when_no_replica_has_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "EVENTS_READ_TIMEOUT_S", 0.2)
     async with AsyncExitStack() as stack:
         answers = (tells(ALL[:1]), refuses, hangs, tells(ALL[:3]), tells(ALL))
         addresses = [await stack.enter_async_context(replica(answer)) for answer in answers]

@@ -1,4 +1,4 @@
-"""The leader's keeper of client sessions: none is ended while its client may still count on it."""
+"""The leader never expires a client session while its client may still rely on it."""
 
 from __future__ import annotations
 
@@ -45,6 +45,8 @@ class Leader:
     def warning(self, event: str, **fields: Any) -> None:
         raise AssertionError(event)
 
+    info = error = warning
+
     async def propose(self, data: bytes, *, timeout_s: float) -> Committed:
         command = commands.decode(data)
         assert isinstance(command, commands.EndSessions)
@@ -76,34 +78,34 @@ class Leader:
                 await self.keeper.reign()
 
 
-def test_a_session_ends_when_its_lease_has_run_out_for_certain_and_no_sooner() -> None:
+def test_session_expires_only_after_its_lease_has_definitely_run_out() -> None:
     async def main() -> None:
         leader = Leader()
-        reign = asyncio.ensure_future(leader.reign_for(60))
+        leading = asyncio.ensure_future(leader.reign_for(60))
         await asyncio.sleep(1)
         kept, left = leader.open(), leader.open()
         for _ in range(10):
             await asyncio.sleep(2)
             assert (await leader.renew(kept)).lease_ms == TTL_MS
         assert (await leader.renew(left)).code == "session-expired"
-        await reign
+        await leading
         assert [sessions for _, sessions in leader.ended] == [(left,), (kept,)]
         assert [at for at, _ in leader.ended] == pytest.approx([1 + HORIZON_S, 21.09 + HORIZON_S], abs=0.02)
 
     run_virtually(main())
 
 
-def test_a_new_leader_gives_everybody_a_whole_lease_and_a_deposed_one_gives_none() -> None:
+def test_new_leader_grants_full_leases_and_deposed_leader_grants_none() -> None:
     async def main() -> None:
         leader = Leader()
         session = leader.open()
         await asyncio.sleep(100)
-        reign = asyncio.ensure_future(leader.reign_for(3))
+        leading = asyncio.ensure_future(leader.reign_for(3))
         await asyncio.sleep(0)
         leader.term = 2
         with pytest.raises(NotLeader):
             await leader.renew(session)
-        await reign
+        await leading
         assert leader.ended == []
         await leader.reign_for(10)
         ((at, ended),) = leader.ended

@@ -1,4 +1,4 @@
-"""A program may ask for more at once than a cluster answers in the time of one call."""
+"""The client queues requests beyond its concurrency limit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class SlowCluster(Client):
         return {"address": address, "session": "s"}
 
 
-def test_calls_that_wait_for_their_turn_are_neither_given_up_nor_asked_twice() -> None:
+def test_queued_requests_neither_time_out_nor_repeat() -> None:
     async def burst() -> list[str]:
         async with SlowCluster() as client:
             answers = await asyncio.gather(*(client.submit({"name": "x"}) for _ in range(CALLS)))
@@ -38,7 +38,7 @@ def test_calls_that_wait_for_their_turn_are_neither_given_up_nor_asked_twice() -
     assert len(run_virtually(burst())) == CALLS
 
 
-def test_a_locks_renewal_waits_for_no_turn_and_changes_of_nodes_do_not_block_each_other() -> None:
+def test_lock_renewal_skips_the_queue_and_node_writes_do_not_deadlock() -> None:
     async def busy() -> list[str]:
         async with SlowCluster() as client:
             changes = [asyncio.create_task(client.cordon("a1")) for _ in range(2 * CALLS_AT_ONCE)]

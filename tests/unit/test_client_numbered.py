@@ -1,4 +1,4 @@
-"""Requests named by a client session: no name twice, and no session longer than it remembers or lasts."""
+"""`WriteSession` gives each write a unique key, and replaces a session before it fills up or expires."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Cluster:
         return Numbered(self.call, client="me", lasts_s=LASTS_S, now_ns=lambda: int(self.now_s * 1e9))
 
 
-async def test_requests_share_a_session_and_no_two_have_one_name() -> None:
+async def test_requests_share_a_session_and_have_unique_keys() -> None:
     cluster = Cluster()
     numbered = cluster.numbered()
     names = await asyncio.gather(*(numbered.name() for _ in range(REQUESTS_MAX + 1)))
@@ -51,7 +51,7 @@ async def test_a_session_outlasts_every_request_in_it() -> None:
     assert (await numbered.name())["session"] == "s2"
 
 
-async def test_a_session_that_is_over_is_replaced_and_the_last_one_closed() -> None:
+async def test_expired_session_is_replaced_and_the_last_one_closed() -> None:
     cluster = Cluster()
     numbered = cluster.numbered()
     await numbered.close()

@@ -1,4 +1,4 @@
-"""What belongs to one opening of a client ends with it, and whoever uses it at another time is told."""
+"""Opening, closing and reopening a client, and the errors for misuse."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.test_client_outcomes import JOB, accepts, hangs, replica
         lambda client: anext(client.backup()),
     ],
 )
-async def test_a_client_that_is_not_open_says_so(use: Callable[[Client], Awaitable[Any]]) -> None:
+async def test_using_a_closed_client_is_an_error(use: Callable[[Client], Awaitable[Any]]) -> None:
     client = Client(["127.0.0.1:1"], token="t")
     with pytest.raises(ClientMisused, match="async with"):
         await use(client)
@@ -36,14 +36,14 @@ async def test_a_client_that_is_not_open_says_so(use: Callable[[Client], Awaitab
     await client.__aexit__(None, None, None)
 
 
-async def test_a_client_that_is_open_is_not_opened_again_and_stays_open() -> None:
+async def test_opening_twice_fails_and_leaves_the_client_open() -> None:
     async with replica(accepts) as address, Client([address], token="t") as client:
         with pytest.raises(ClientMisused, match="share it"):
             await client.__aenter__()
         await client.submit(JOB)
 
 
-async def test_a_client_that_is_opened_again_names_its_changes_anew() -> None:
+async def test_reopened_client_uses_a_new_session() -> None:
     sessions = iter(("s1", "s2"))
 
     async def numbers(request: web.Request) -> web.StreamResponse:
@@ -76,7 +76,7 @@ def test_a_client_serves_one_event_loop_at_a_time() -> None:
         asyncio.run(each())
 
 
-async def test_a_write_under_way_when_the_client_is_closed_is_unknown() -> None:
+async def test_write_in_flight_at_close_has_unknown_outcome() -> None:
     sent = asyncio.Event()
 
     async def takes(request: web.Request) -> web.StreamResponse:
@@ -87,15 +87,15 @@ async def test_a_write_under_way_when_the_client_is_closed_is_unknown() -> None:
         async with Client([address], token="t") as client:
             writing = asyncio.create_task(client.submit(JOB, request_id="first"))
             await sent.wait()
-        with pytest.raises(OutcomeUnknown, match="may have been done"):
+        with pytest.raises(OutcomeUnknown, match="may have taken effect"):
             await writing
 
 
-async def test_the_newline_that_ends_a_token_file_is_no_part_of_the_token() -> None:
+async def test_trailing_newline_is_stripped_from_the_token() -> None:
     async def echoes(request: web.Request) -> web.StreamResponse:
         return web.json_response({"sent": request.headers["Authorization"]})
 
     async with replica(echoes) as address, Client([address], token="t\n") as client:
         assert await client.status() == {"sent": "Bearer t"}
-    with pytest.raises(ClientMisused, match="one line"):
+    with pytest.raises(ClientMisused, match="single line"):
         Client([address], token="t\nu")

@@ -1,4 +1,4 @@
-"""The client says of a write only what it knows: not done, or unknown."""
+"""The client reports a failed write as "not done" only when that is certain, and otherwise as "unknown"."""
 
 from __future__ import annotations
 
@@ -87,11 +87,11 @@ async def test_an_event_stream_whose_replica_dies_is_unreachable() -> None:
             await anext(events)
 
 
-async def test_who_answers_otherwise_than_a_replica_is_none_and_the_next_one_is_asked() -> None:
+async def test_server_that_is_not_a_replica_is_skipped() -> None:
     async with replica(login) as other, replica(accepts) as fine:
         async with Client([other], token="t", timeout_s=0.6) as client:
             for call in (client.status(), anext(client.events())):
-                with pytest.raises(Unreachable, match="no replica"):
+                with pytest.raises(Unreachable, match="not a Skerry replica"):
                     await call
         async with Client([other, fine], token="t") as client:
             assert (await client.submit(JOB, request_id="first"))["request"] == "first"
@@ -103,21 +103,21 @@ async def test_a_read_that_is_not_answered_is_unreachable() -> None:
             await client.status()
 
 
-async def test_a_write_that_reached_nobody_certainly_did_not_happen(unused_tcp_port: int) -> None:
+async def test_write_that_reached_no_replica_is_not_done(unused_tcp_port: int) -> None:
     async with Client([f"http://127.0.0.1:{unused_tcp_port}"], token="t", timeout_s=0.6) as client:
         with pytest.raises(Unreachable) as caught:
             await client.submit(JOB, request_id="first")
     assert caught.value.outcome == "not-done"
 
 
-async def test_a_write_that_everybody_refused_certainly_did_not_happen() -> None:
+async def test_write_rejected_by_all_replicas_is_not_done() -> None:
     async with replica(refuses) as address, Client([address], token="t", timeout_s=0.6) as client:
         with pytest.raises(ApiError) as caught:
             await client.submit(JOB, request_id="first")
     assert caught.value.outcome == "not-done"
 
 
-async def test_why_a_replica_refuses_is_told_rather_than_that_another_one_is_dead(unused_tcp_port: int) -> None:
+async def test_rejection_is_reported_in_preference_to_a_connection_error(unused_tcp_port: int) -> None:
     async with (
         replica(refuses) as address,
         Client([address, f"http://127.0.0.1:{unused_tcp_port}"], token="t", timeout_s=1.05) as client,
@@ -141,7 +141,7 @@ async def reads_otherwise(_: web.Request) -> web.StreamResponse:
     return web.json_response(problem, status=409)
 
 
-async def test_what_another_program_takes_for_another_request_is_asked_of_the_next_replica() -> None:
+async def test_request_id_conflict_after_a_lost_response_tries_the_next_replica() -> None:
     async with (
         replica(breaks) as taken,
         replica(reads_otherwise) as newer,
@@ -160,12 +160,12 @@ async def test_a_request_id_that_was_used_for_another_request_is_refused_at_once
 async def is_older(request: web.Request) -> web.StreamResponse:
     if request.path == "/v1/sessions":
         return web.json_response({"session": "s1", "ttl_ms": 60_000})
-    return web.json_response({"code": "not-found", "detail": f"nothing is at {request.path}"}, status=404)
+    return web.json_response({"code": "not-found", "detail": f"path not found: {request.path}"}, status=404)
 
 
-async def test_a_replica_that_does_not_know_a_change_yet_has_to_be_upgraded() -> None:
+async def test_unknown_endpoint_asks_for_an_upgrade() -> None:
     async with replica(is_older) as address, Client([address], token="t") as client:
-        with pytest.raises(NotUpgraded, match=f"at {address.removeprefix('http://')} runs an older program"):
+        with pytest.raises(NotUpgraded, match=f"at {address.removeprefix('http://')} runs an older version"):
             await client.remove_node("a1")
 
 
@@ -183,17 +183,17 @@ async def test_a_backup_does_not_wait_for_a_replica_that_hangs() -> None:
         assert [piece async for piece in client.backup()] == [b"all"]
 
 
-async def test_a_backup_that_nothing_comes_of_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_backup_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def silent(request: web.Request) -> web.StreamResponse:
         return await (hangs if request.path == "/v1/backup" else gives)(request)
 
-    monkeypatch.setattr("skerry.client.BACKUP_SILENCE_S", 0.1)
+    monkeypatch.setattr("skerry.client.BACKUP_READ_TIMEOUT_S", 0.1)
     async with replica(silent) as address, Client([address], token="t") as client, asyncio.timeout(10):
         with pytest.raises(Unreachable):
             [piece async for piece in client.backup()]
 
 
-async def test_a_backup_without_a_quorum_fails_in_the_clients_time() -> None:
+async def test_backup_without_quorum_fails_within_the_client_timeout() -> None:
     async def waits(request: web.Request) -> web.StreamResponse:
         stale = request.path == "/v1/members"
         return await (hangs if request.path == "/v1/backup" else gives if stale else refuses)(request)
@@ -208,7 +208,7 @@ async def gone(_: web.Request) -> web.StreamResponse:
     return web.json_response(problem, status=404)
 
 
-async def test_a_removal_whose_answer_was_lost_with_the_removed_leader_is_done() -> None:
+async def test_member_removal_succeeds_when_its_response_is_lost() -> None:
     async with replica(breaks) as leaving, replica(gone) as successor:
         async with Client([leaving, successor], token="t", timeout_s=2.0) as client:
             assert (await client.remove_member("n1"))["id"] == "n1"
@@ -217,7 +217,7 @@ async def test_a_removal_whose_answer_was_lost_with_the_removed_leader_is_done()
                 await client.remove_member("n1")
 
 
-async def test_a_job_with_an_odd_name_is_asked_for_as_one() -> None:
+async def test_unusual_job_name_is_escaped_in_the_path() -> None:
     asked = []
 
     async def lists(request: web.Request) -> web.StreamResponse:
@@ -230,7 +230,7 @@ async def test_a_job_with_an_odd_name_is_asked_for_as_one() -> None:
     assert asked == ["/v1/jobs/../nodes", "/v1/jobs/a%20b/%C3%BC%3Fx%3D1"]
 
 
-async def test_a_backup_that_no_replica_gives_names_the_reason_and_not_the_dead_one() -> None:
+async def test_failed_backup_reports_the_rejection_not_the_dead_replica() -> None:
     async def answers(request: web.Request) -> web.StreamResponse:
         return await refuses(request) if request.path == "/v1/backup" else web.json_response({"v": 1, "members": []})
 
@@ -241,7 +241,7 @@ async def test_a_backup_that_no_replica_gives_names_the_reason_and_not_the_dead_
             await anext(client.backup())
 
 
-async def test_a_write_that_every_try_refused_is_not_left_in_doubt_by_a_last_one() -> None:
+async def test_last_retry_does_not_turn_a_rejection_into_unknown() -> None:
     async def refuses_late(request: web.Request) -> web.StreamResponse:
         await asyncio.sleep(0.25)
         return await refuses(request)

@@ -1,4 +1,4 @@
-"""Dice, clock, tokens, outbox, metrics, log, addresses: small parts, each with its rule."""
+"""Small parts of `cluster`: RNG, clock, tokens, outbox, metrics, logging and addresses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from cluster.wire_trace import WireTrace
 from raft.messages import Append, AppendReply, Entry
 
 
-def test_seeded_dice_repeat_and_their_forks_are_independent():
+def test_seeded_rng_repeats_and_its_forks_are_independent():
     one, two = SeededDice(7), SeededDice(7)
     assert [one.below(100) for _ in range(20)] == [two.below(100) for _ in range(20)]
     fork = one.fork("disk")
@@ -34,7 +34,7 @@ def test_seeded_dice_repeat_and_their_forks_are_independent():
     assert SeededDice(8).token(16) != SeededDice(7).token(16)
 
 
-def test_dice_refuse_an_empty_range():
+def test_rng_rejects_an_empty_range():
     for dice in (SystemDice(), SeededDice(1)):
         assert dice.below(1) == 0
         with pytest.raises(ValueError, match=r"\w"):
@@ -49,7 +49,7 @@ def test_the_clock_goes_forward():
     assert clock.wall_ns() > 1_700_000_000 * 10**9
 
 
-def test_tokens_are_compared_whole_and_an_empty_one_opens_nothing():
+def test_tokens_are_compared_in_full_and_empty_never_matches():
     token = new_token(SystemDice())
     assert tokens_equal(token, token)
     assert not tokens_equal(token[:-1], token)
@@ -87,7 +87,7 @@ def append(size: int = 0) -> Append:
     return Append(1, 0, 0, 0, 0, (Entry(1, 1, 1, b"x" * size),) if size else ())
 
 
-def test_an_outbox_refuses_past_its_counts_and_bytes(monkeypatch):
+def test_outbox_enforces_count_and_byte_limits(monkeypatch):
     box = Outbox()
     monkeypatch.setattr(outbox_module, "CONSENSUS_MESSAGES_MAX", 3)
     assert [box.put_consensus(append()) for _ in range(4)] == [True, True, True, False]
@@ -100,7 +100,7 @@ def test_an_outbox_refuses_past_its_counts_and_bytes(monkeypatch):
     assert [box.put_call(Answer(0, 1, b"x" * 600)) for _ in range(2)] == [True, False]
 
 
-def test_an_outbox_gives_back_a_request_that_has_not_gone_out():
+def test_unsent_request_can_be_cancelled():
     box = Outbox()
     box.put_call(Request(1, "m", 10, b"abc"))
     box.put_call(Request(2, "m", 10, b"abc"))
@@ -112,7 +112,7 @@ def test_an_outbox_gives_back_a_request_that_has_not_gone_out():
     assert not box
 
 
-def test_losing_the_link_forgets_what_was_about_it_and_keeps_calls():
+def test_disconnect_clears_raft_messages_and_keeps_rpcs():
     box = Outbox()
     box.control.append(Ping(1, 1))
     box.put_consensus(append())
@@ -123,14 +123,14 @@ def test_losing_the_link_forgets_what_was_about_it_and_keeps_calls():
     assert box.calls
 
 
-def test_the_oldest_pings_give_way():
+def test_oldest_pings_are_dropped_on_overflow():
     box = Outbox()
     for number in range(outbox_module.CONTROL_MAX + 5):
         box.control.append(Ping(1, number))
     assert box.control[0].number == 5
 
 
-def test_heartbeats_and_their_replies_are_sampled_and_news_never_is(tmp_path):
+def test_only_heartbeats_and_their_replies_are_sampled(tmp_path):
     tracer = file_tracer("n1", tmp_path, SystemClock(), incarnation="00000000", heartbeat_sample=50)
     wire = WireTrace(tracer, "n2")
     numbered = [bool(wire.number(append())) for _ in range(100)]

@@ -117,13 +117,13 @@ def test_an_unknown_key_is_refused_with_the_nearest_match(write, file, environ, 
     assert f"did you mean {near}?" in refused(write(file), environ, flags).hint
 
 
-def test_variables_of_the_command_line_are_not_mistaken_for_settings():
+def test_cli_environment_variables_are_not_treated_as_settings():
     load(None, {"SKERRY_ADDRESS": "x", "SKERRY_TOKEN": "y", "SKERRY_NO_SKIPS": "1"})
 
 
 def test_a_file_that_is_missing_not_toml_not_text_or_huge_is_a_clear_error(write, tmp_path):
     assert "cannot be read" in refused(tmp_path / "none.toml").message
-    assert "is not TOML" in refused(write("[raft\n")).message
+    assert "is not valid TOML" in refused(write("[raft\n")).message
     (tmp_path / "binary").write_bytes(b"\xff\xfe\x00")
     assert "not text" in refused(tmp_path / "binary").message
     assert "larger than" in refused(write("#" * (2 << 20))).message
@@ -152,14 +152,14 @@ def test_a_token_file_is_read_and_excludes_the_token_itself(write, tmp_path):
     assert "short" not in str(refused(None, {}, flags))
 
 
-def test_required_settings_are_asked_for_by_name_with_the_three_ways_to_set_them():
+def test_missing_setting_error_lists_the_three_ways_to_set_it():
     loaded = load(None, {}, {"replica.id": "n1"})
     loaded.require("replica.id")
     with pytest.raises(ConfigError) as caught:
-        loaded.require("replica.id", "replica.dir")
-    assert "replica.dir" in caught.value.message
-    assert "SKERRY_REPLICA_DIR" in caught.value.hint
-    assert caught.value.hint.startswith("set it (data directory: the log and the identity) in the file")
+        loaded.require("replica.id", "replica.data_dir")
+    assert "replica.data_dir" in caught.value.message
+    assert "SKERRY_REPLICA_DATA_DIR" in caught.value.hint
+    assert caught.value.hint.startswith("set it (directory for the Raft log, snapshots and identity) in the file")
 
 
 def test_every_setting_is_described_and_appears_in_show():

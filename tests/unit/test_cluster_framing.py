@@ -1,4 +1,4 @@
-"""The wire of links: round trips, cross-checks with another MessagePack reader, and refusals."""
+"""The link wire format: round trips, compatibility with the msgpack package, and rejections."""
 
 from __future__ import annotations
 
@@ -72,21 +72,21 @@ def plain(value):
 
 
 @pytest.mark.parametrize("item", ITEMS, ids=lambda item: type(getattr(item, "message", item)).__name__)
-def test_an_item_survives_and_another_reader_sees_the_same_list(item):
+def test_item_round_trips_and_is_readable_by_msgpack(item):
     data = encode_item(item)
     assert decode_item(Raw(data)) == item
     assert msgpack.unpackb(data) == plain(item)
     assert decode_item(Raw(msgpack.packb(plain(item)))) == item
 
 
-def test_a_frame_is_one_array_that_another_reader_reads_whole():
+def test_frame_is_one_array_readable_by_msgpack():
     data = encode_frame(12, 34, [encode_item(item) for item in ITEMS])
     assert msgpack.unpackb(data) == [12, 34, [plain(item) for item in ITEMS]]
     frame = decode_frame(data)
     assert (frame.lc, frame.hlc, [decode_item(raw) for raw in frame.items]) == (12, 34, ITEMS)
 
 
-def test_another_writers_bytes_are_ours():
+def test_msgpack_produces_the_same_bytes():
     for item in ITEMS:
         assert msgpack.packb(plain(item)) == encode_item(item)
 
@@ -142,7 +142,7 @@ def changed(**fields):
     return Hello(**{**{name: getattr(HELLO, name) for name in HELLO.__struct_fields__}, **fields})
 
 
-def test_a_hello_survives_its_header_and_a_broken_one_is_a_violation():
+def test_hello_round_trips_and_a_malformed_one_is_a_violation():
     assert decode_hello(encode_hello(HELLO)) == HELLO
     for text in ("", "%%%", "AAAA", "é", encode_hello(HELLO)[:-8], "A" * 5000):
         with pytest.raises(ProtocolViolation):
@@ -172,7 +172,7 @@ def test_a_hello_survives_its_header_and_a_broken_one_is_a_violation():
         (HELLO, Identity("n1", "", "bb", "reef", "", 0, ("ef" * 16,)), (), None),
     ],
 )
-def test_the_judgement_of_a_hello(hello, me, live, code):
+def test_hello_validation(hello, me, live, code):
     refusal = judge(hello, me, PEERS, live)
     assert (refusal.code if refusal else None) == code
     assert refusal is None or (refusal.message and refusal.hint)

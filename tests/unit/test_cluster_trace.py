@@ -1,4 +1,4 @@
-"""The trace of one process: its fields, clocks, files, and what a broken disk does to it."""
+"""The tracer: event fields, logical clocks, file rotation and disk failures."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def lines(directory):
     return [json.loads(line) for name in names for line in (directory / name).read_text().splitlines()]
 
 
-def test_a_line_has_the_common_fields_and_the_events_own(tmp_path, clock):
+def test_line_has_common_and_event_fields(tmp_path, clock):
     tracer = file_tracer("n1", tmp_path, clock, incarnation="0a0b0c0d", meta={"seed": 7})
     assert tracer.emit("role", role="leader", term=3) == "n1/0a0b0c0d/1"
     tracer.emit("note", text="x")
@@ -54,7 +54,7 @@ def test_a_line_has_the_common_fields_and_the_events_own(tmp_path, clock):
     assert (note["i"], note["lc"], note["hlc"]) == (2, 2, role["hlc"] + 1)
 
 
-def test_the_hybrid_clock_never_goes_back_and_passes_what_it_received(tmp_path, clock):
+def test_hybrid_clock_is_monotonic_and_exceeds_received_clocks(tmp_path, clock):
     tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000")
     tracer.emit("note")
     clock.wall -= 5_000_000_000
@@ -130,7 +130,7 @@ def test_files_roll_by_size_and_each_opens_with_meta(tmp_path, clock):
     assert numbers == list(range(200))
 
 
-def test_a_long_run_keeps_its_newest_files_and_says_what_is_missing(tmp_path, clock):
+def test_rotation_keeps_the_newest_files_and_notes_removed_events(tmp_path, clock):
     tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000", roll_bytes=4096)
     for number in range(1, 2001):
         tracer.emit("note", number=number)
@@ -146,7 +146,7 @@ def test_a_long_run_keeps_its_newest_files_and_says_what_is_missing(tmp_path, cl
     assert trace_complete(trace).ok
 
 
-def test_an_odd_field_never_loses_the_event(tmp_path, clock):
+def test_unencodable_field_does_not_lose_the_event(tmp_path, clock):
     tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000")
     tracer.emit("note", path=tmp_path, odd=object(), keys={(1, 2): 3}, huge=1 << 200)
     tracer.emit("note", token="secret-token", text="fine")
@@ -158,14 +158,14 @@ def test_an_odd_field_never_loses_the_event(tmp_path, clock):
     assert "secret-token" not in (tmp_path / "n1-00000000.jsonl").read_text()
 
 
-def test_fencing_tokens_are_no_secrets(tmp_path, clock):
+def test_fencing_tokens_are_not_masked(tmp_path, clock):
     tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000")
     tracer.emit("lock", do="grant", token=135)
     tracer.close()
     assert lines(tmp_path)[1]["token"] == 135, "checkers hold one against the next"
 
 
-def test_a_full_buffer_drops_counts_and_says_so(tmp_path, clock, monkeypatch):
+def test_full_buffer_drops_events_and_notes_the_count(tmp_path, clock, monkeypatch):
     monkeypatch.setattr(trace_writer, "BUFFER_EVENTS_MAX", 100)
     tracer = file_tracer("n1", tmp_path, clock, incarnation="00000000")
     for _ in range(30_000):
@@ -235,6 +235,6 @@ def test_an_event_costs_the_caller_at_most_five_microseconds(tmp_path, clock):
     assert best_s < 5e-6
 
 
-def test_incarnations_are_eight_hex_digits_of_the_dice():
+def test_incarnation_is_eight_random_hex_digits():
     assert new_incarnation(SeededDice(1)) == new_incarnation(SeededDice(1))
     assert len(new_incarnation(SeededDice(2))) == 8

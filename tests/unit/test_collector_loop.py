@@ -1,4 +1,4 @@
-"""The leader proposes a collection when there is garbage, as often as it takes, and only then."""
+"""The leader proposes garbage collection only while there is garbage."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ class Log:
 
     def warning(self, event: str, **fields: Any) -> None:
         self.said.append(event)
+
+    error = warning
 
 
 class Direct:
@@ -60,7 +62,7 @@ def finished(count: int) -> World:
     return world
 
 
-async def test_it_goes_on_until_nothing_is_due_and_then_rests() -> None:
+async def test_collects_until_nothing_is_due() -> None:
     world, log = finished(5), Log()
     world.now_ms += 4_000_000
     direct = Direct(world)
@@ -71,7 +73,7 @@ async def test_it_goes_on_until_nothing_is_due_and_then_rests() -> None:
     assert (direct.proposed, len(log.said)) == (1, 1)
 
 
-async def test_what_is_young_is_left_alone() -> None:
+async def test_recent_records_are_kept() -> None:
     world = finished(2)
     direct = Direct(world)
     collector = Collector(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=Log(), look_s=0.001)  # type: ignore[arg-type]
@@ -82,7 +84,7 @@ async def test_what_is_young_is_left_alone() -> None:
     assert (direct.proposed, len(world.state.books.jobs)) == (0, 2)
 
 
-async def test_a_refused_proposal_is_made_again_at_the_next_look() -> None:
+async def test_rejected_proposal_is_retried_in_the_next_pass() -> None:
     world, log = finished(1), Log()
     world.now_ms += 4_000_000
     direct = Direct(world, refusals=2)

@@ -60,7 +60,7 @@ def cluster() -> tuple[World, list[c.Command]]:
     world.plan(world.at("default/web.0", "a1"))
     world.runs("default/web.0")
     world.submit(job("urgent", priority=5, gpu_thousandths=1000))
-    world.submit(job("cron", kind="batch", timetable=Timetable("* * * * *")))
+    world.submit(job("cron", kind="batch", cron=Timetable("* * * * *")))
     now = world.now_ms + 600_000
     session = world.apply(c.OpenSession(5000, "test", now)).session
     victim = ("default/web.0", world.shown("default/web.0")["epoch"])

@@ -1,4 +1,4 @@
-"""What `docker-compose.yml` promises of the order in which containers start and stop."""
+"""The start and stop order of the services in `docker-compose.yml`."""
 
 from __future__ import annotations
 

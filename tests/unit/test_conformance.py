@@ -14,7 +14,7 @@ import pytest
 from scheduler.engine import normal, preemption
 from scheduler.model import Requirement
 from scheduler.units import whole_number
-from skerry.cli import root
+from skerry.cli.conformance import main
 from skerry.conformance.run import report
 from tests.support.placement_cases import CASES
 from tests.support.placement_corners import CORNERS
@@ -65,19 +65,19 @@ def broken_ones(found: dict[str, Any]) -> list[str]:
     return [f"{row['id']}: expected {row['expected']}, got {row['got']}" for row in found["cases"] if not row["ok"]]
 
 
-TABLES = {
-    "by hand": CASES,
-    "corners": CORNERS,
-    **({"kube-scheduler's": json.loads(SHARED.read_text())["cases"]} if SHARED.exists() else {}),
-}
-"""Those of kube-scheduler only where somebody put them beside the project."""
-
-
-@pytest.mark.parametrize("table", TABLES)
-def test_every_rule_answers_as_the_table_says(table: str) -> None:
-    found = report(TABLES[table])
+@pytest.mark.parametrize("cases", [CASES, CORNERS], ids=["basic", "corners"])
+def test_own_cases_pass(cases: list[dict[str, Any]]) -> None:
+    found = report(cases)
     assert broken_ones(found) == []
-    assert len(found["unsupported"]) == (76 if table == "kube-scheduler's" else 0)
+    assert found["unsupported"] == []
+
+
+@pytest.mark.external_data
+@pytest.mark.skipif(not SHARED.exists(), reason="needs kube-scheduler's cases in $SKERRY_SHARED/data/k8s_cases.json")
+def test_kube_scheduler_cases_pass_or_are_unsupported() -> None:
+    found = report(json.loads(SHARED.read_text())["cases"])
+    assert broken_ones(found) == []
+    assert len(found["unsupported"]) == 76
 
 
 @pytest.mark.parametrize("function", BREAKS)
@@ -90,7 +90,7 @@ def test_a_broken_rule_is_caught(function: str, monkeypatch: pytest.MonkeyPatch)
 def run(tmp_path: Path, text: str, *options: str) -> int:
     file = tmp_path / "cases.json"
     file.write_text(text)
-    return root.run(["conformance", str(file), *options])
+    return main([str(file), *options])
 
 
 def test_the_command_reports_every_case(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -115,15 +115,15 @@ def test_the_command_reports_every_case(tmp_path: Path, capsys: pytest.CaptureFi
         '{"cases": ' + "[" * 99_999,
     ],
 )
-def test_what_is_no_file_of_cases_is_a_wrong_use(text: str, tmp_path: Path) -> None:
+def test_malformed_case_file_is_a_usage_error(text: str, tmp_path: Path) -> None:
     assert run(tmp_path, text, "-o", "json") == 2
 
 
-def test_a_file_that_is_not_there_is_a_wrong_use() -> None:
-    assert root.run(["conformance", "/nowhere/cases.json"]) == 2
+def test_missing_case_file_is_a_usage_error() -> None:
+    assert main(["/nowhere/cases.json"]) == 2
 
 
-def test_a_case_that_is_not_understood_has_failed() -> None:
+def test_malformed_case_fails() -> None:
     deep: Any = 1
     for _ in range(3000):
         deep = {"a": deep}
@@ -140,7 +140,7 @@ def test_a_case_that_is_not_understood_has_failed() -> None:
     assert all("not understood" in row["got"] for row in found["cases"])
 
 
-def test_what_is_null_counts_as_left_out_and_required_terms_may_be_a_plain_list() -> None:
+def test_null_means_omitted_and_required_terms_may_be_a_list() -> None:
     pod = {
         "labels": None,
         "affinity": {"node": {"required": [None, {"matchExpressions": [GEN_3], "matchFields": None}]}},
@@ -151,7 +151,7 @@ def test_what_is_null_counts_as_left_out_and_required_terms_may_be_a_plain_list(
     assert broken_ones(report([row])) == []
 
 
-def test_a_whole_number_may_be_written_as_any_other() -> None:
+def test_integer_may_be_written_as_a_float() -> None:
     nodes = [{"name": "a", "allocatable": {"pods": 1.0, "memory": 2_500_000_000}}]
     row = {
         "id": "x",
@@ -199,7 +199,7 @@ def test_preemption_prefers_fewer_budget_violations_to_lower_priority() -> None:
     assert preemption.best(candidates, running) == candidates[1]
 
 
-def test_a_word_that_is_not_known_is_no_answer() -> None:
+def test_unknown_keyword_fails_the_case() -> None:
     spread = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     changes: list[dict[str, Any]] = [
         {"pod": {"topologySpread": [{**spread, "whenUnsatisfiable": "Whenever"}]}},
@@ -209,13 +209,13 @@ def test_a_word_that_is_not_known_is_no_answer() -> None:
     assert ["not understood" in row["got"] for row in found["cases"]] == [True] * len(changes)
 
 
-def test_whole_numbers_are_plain_decimal_ones() -> None:
+def test_integers_must_be_plain_decimal() -> None:
     assert [whole_number(text) for text in ("7", "-7", "+7", "7.0", "1_0", " 7", "", "x")] == [
         7, -7, 7, None, None, None, None, None,
     ]  # fmt: skip
 
 
-def test_scores_of_no_node_are_none() -> None:
+def test_empty_node_list_has_no_scores() -> None:
     nothing = np.zeros(0, dtype=np.int64)
     assert not len(normal.by_range(nothing))
     assert not len(normal.by_absence(nothing, nothing.astype(bool)))

@@ -1,4 +1,4 @@
-"""What a container's mounts and membership make of the plan; the texts are those of real containers."""
+"""The container entry point's setup plan, using mountinfo and cgroup files captured from real containers."""
 
 from __future__ import annotations
 
@@ -34,17 +34,17 @@ def test_a_v1_container_with_a_cgroup_namespace_of_its_own_is_the_same():
     assert plan(v1_mounts("/"), v1_membership("/")) == plan(v1_mounts(ID), v1_membership(ID))
 
 
-def test_where_a_v1_container_sees_every_cgroup_the_agent_works_below_its_own():
+def test_v1_container_that_sees_all_cgroups_uses_its_own_as_root():
     found = plan(v1_mounts("/", "rw"), v1_membership(ID))
     assert found == Plan((), "", ID.strip("/"))
 
 
-def test_hierarchies_that_disagree_about_the_own_group_give_no_root():
+def test_no_root_if_hierarchies_disagree_on_the_container_cgroup():
     text = v1_membership(ID).replace(f"memory:{ID}", "memory:/elsewhere")
     assert plan(v1_mounts("/", "rw"), text).root == ""
 
 
-def test_in_a_v2_container_processes_move_out_of_the_way_of_the_controllers():
+def test_v2_container_moves_its_processes_to_a_leaf():
     assert plan(v2_mount("/"), "0::/\n") == Plan(("/sys/fs/cgroup",), "/sys/fs/cgroup", "")
 
 
@@ -62,7 +62,7 @@ def test_a_writable_mount_is_not_remounted():
     assert plan(v2_mount("/", "rw"), "0::/\n").remount == ()
 
 
-def test_what_covers_proc_is_taken_off_from_the_inside_out_and_nothing_else():
+def test_proc_masks_are_unmounted_innermost_first():
     covers = [
         "70 69 0:41 / /proc rw,nosuid - proc proc rw",
         "46 70 0:41 /sys /proc/sys ro,nosuid - proc proc rw",
@@ -74,5 +74,5 @@ def test_what_covers_proc_is_taken_off_from_the_inside_out_and_nothing_else():
     assert plan("\n".join(covers), "0::/\n").covers == ("/proc/keys", "/proc/sys/fs", "/proc/sys")
 
 
-def test_lines_that_are_no_mounts_are_ignored():
+def test_malformed_mountinfo_lines_are_ignored():
     assert plan("\nnonsense\n1 2 3 - \n", "") == Plan((), "", "")

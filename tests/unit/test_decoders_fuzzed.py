@@ -1,6 +1,6 @@
-"""Every decoder against bytes that went wrong on the way: it answers, or refuses in its own words, and never hangs.
+"""Fuzz every decoder with corrupt input. It must return a value or raise a Skerry error, and never hang.
 
-A few hundred inputs each; ``SKERRY_FUZZ_S=600`` spends so many seconds on each, with inputs of their own every time.
+Each gets a few hundred inputs. ``SKERRY_FUZZ_S=600`` instead runs each for that many seconds on fresh random inputs.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ DECODERS = dict(decoders())
 
 
 @pytest.mark.parametrize("name", DECODERS)
-def test_a_decoder_reads_or_refuses(name: str) -> None:
+def test_decoder_accepts_or_rejects_corrupt_input(name: str) -> None:
     decoder = DECODERS[name]
     json = isinstance(decoder, msgspec.json.Decoder)
     fuzz(lambda random: example(decoder.type, random, json=json), decoder.decode, UNREADABLE)
@@ -177,14 +177,14 @@ FRONTS: dict[str, tuple[Make, Take, tuple[type[BaseException], ...]]] = {
 
 
 @pytest.mark.parametrize("name", FRONTS)
-def test_what_cannot_be_read_is_refused_in_our_own_words(name: str) -> None:
+def test_undecodable_input_raises_our_own_error(name: str) -> None:
     fuzz(*FRONTS[name])
 
 
 # -- read, and still nonsense ----------------------------------------------------------------------
 
 
-def test_an_entry_of_any_content_leaves_a_state_that_takes_the_next_one() -> None:
+def test_arbitrary_entry_leaves_the_state_usable() -> None:
     """An exception here would end all replicas at once, and again at every start."""
     state = State()
 
@@ -204,13 +204,13 @@ def test_an_entry_of_any_content_leaves_a_state_that_takes_the_next_one() -> Non
         ("priority", 1 << 63),
     ],
 )
-def test_a_job_that_no_file_could_say_is_no_command(field: str, value: object) -> None:
+def test_command_with_invalid_job_is_rejected(field: str, value: object) -> None:
     spec = job(ports=(80,), on_disconnect="stop")
     force_setattr(spec if field == "priority" else spec.workload, field, value)
     assert World("a1").submit(spec).code == "bad-command"
 
 
-def test_a_replica_takes_any_message_or_calls_it_a_violation() -> None:
+def test_replica_handles_any_message_or_raises_protocol_violation() -> None:
     """Also repeated and out of order; whoever is linked is believed, so what it says may still do harm."""
     decoder = msgspec.msgpack.Decoder(Message)
     names = ("n1", "n2", "n3")

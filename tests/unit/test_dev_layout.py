@@ -23,7 +23,7 @@ def test_every_directed_pair_has_a_link_of_its_own():
     assert len({*ports, plan.chaos_port}) == len(ports) + 1
 
 
-def test_a_plan_is_kept_from_run_to_run_and_another_shape_is_refused(tmp_path):
+def test_layout_is_saved_and_a_different_size_is_rejected(tmp_path):
     home = tmp_path / "cluster"
     first = layout.load_or_make_plan(home, 3, 1, 1000, 1 << 30)
     assert layout.load_or_make_plan(home, 3, 1, 1000, 1 << 30) == first
@@ -32,7 +32,7 @@ def test_a_plan_is_kept_from_run_to_run_and_another_shape_is_refused(tmp_path):
         layout.load_or_make_plan(home, 1, 1, 1000, 1 << 30)
 
 
-def test_nodes_may_offer_another_amount_the_next_time_and_from_then_on(tmp_path):
+def test_node_capacity_can_change_between_runs(tmp_path):
     home = tmp_path / "cluster"
     layout.load_or_make_plan(home, 1, 1, None, None)
     larger = layout.load_or_make_plan(home, 1, 1, 2000, None)
@@ -42,20 +42,20 @@ def test_nodes_may_offer_another_amount_the_next_time_and_from_then_on(tmp_path)
     assert layout.load_or_make_plan(home, 1, 1, None, None) == larger
 
 
-def test_a_directory_with_other_things_is_refused_and_untouched(tmp_path):
+def test_directory_with_unrelated_files_is_rejected_and_untouched(tmp_path):
     (tmp_path / "thesis.txt").write_text("mine")
     with pytest.raises(DevError, match="not empty"):
         layout.load_or_make_plan(tmp_path, 1, 1, 1000, 1 << 30)
     assert [f.name for f in tmp_path.iterdir()] == ["thesis.txt"]
 
 
-def test_a_damaged_plan_is_named(tmp_path):
+def test_corrupt_layout_is_reported(tmp_path):
     (tmp_path / "plan.json").write_text('{"cluster": 3}')
-    with pytest.raises(DevError, match=r"plan\.json is damaged"):
+    with pytest.raises(DevError, match=r"plan\.json is corrupt"):
         layout.load_or_make_plan(tmp_path, 1, 1, 1000, 1 << 30)
 
 
-def test_every_written_configuration_loads_and_leads_through_the_proxies(tmp_path):
+def test_generated_configs_load_and_route_through_the_proxy(tmp_path):
     plan = layout.load_or_make_plan(tmp_path / "c", 3, 1, 1500, 1 << 30)
     layout.write_files(tmp_path / "c", plan, {"raft.election_timeout_ms": "321"})
     replica = config.load(tmp_path / "c" / "n2.toml", {}, {}).config
@@ -70,7 +70,7 @@ def test_every_written_configuration_loads_and_leads_through_the_proxies(tmp_pat
     assert list(agent.links.routes.values()) == list(agent.agent.replicas)
 
 
-def test_what_is_set_for_one_process_goes_before_what_is_set_for_all(tmp_path):
+def test_per_process_setting_overrides_the_shared_one(tmp_path):
     plan = layout.load_or_make_plan(tmp_path / "c", 1, 3, 1000, 1 << 30)
     layout.write_files(tmp_path / "c", plan, {"a2:agent.pool": "gpu", "agent.pool": "batch", "a22:agent.pool": "x"})
     pools = [config.load(tmp_path / "c" / f"{name}.toml", {}, {}).config.agent.pool for name in plan.agents]
@@ -121,7 +121,7 @@ def test_limits_of_v1_and_v2_are_read_from_the_kernels_files(tmp_path):
     assert kernel_limits(3, proc, root) is None
 
 
-def test_a_replica_that_was_killed_is_at_work_no_more():
+def test_killed_replica_is_not_listed_as_running():
     """Whoever ends the cluster is told who was started by hand and runs on."""
     replicas = [{"id": "n1", "role": "unreachable", "state": "ok"}, {"id": "n2", "role": "candidate", "state": "ok"}]
     assert at_work({"replicas": replicas, "nodes": [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]}) == [
@@ -130,7 +130,7 @@ def test_a_replica_that_was_killed_is_at_work_no_more():
     ]
 
 
-def test_a_cluster_in_the_background_leaves_the_file_alone_that_its_starter_writes(tmp_path):
+def test_detached_cluster_does_not_overwrite_the_users_log_file(tmp_path):
     """Who runs ``skerry chaos run … --out run > run.log`` reads both there."""
     mine = tmp_path / "run.log"
     mine.write_text("mine")

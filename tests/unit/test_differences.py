@@ -33,14 +33,14 @@ BATCH: dict[str, Any] = {**PLAIN, "kind": "batch", "schedule": "@daily"}
     ],
     ids=lambda value: value[0] if isinstance(value, tuple) else "",
 )
-def test_a_change_is_told_as_the_job_file_writes_it(
+def test_diff_uses_job_file_names_and_units(
     basis: dict[str, Any], change: dict[str, Any], told: tuple[str, Any, Any]
 ) -> None:
     found = differences(resolve_object(basis), resolve_object({**basis, **change}))
     assert tuple(found[0].values()) == told
 
 
-def test_every_field_goes_by_a_name_that_a_job_file_may_use() -> None:
+def test_every_field_has_a_job_file_name() -> None:
     whole = {field.encode_name for field in msgspec.structs.fields(JobSpec)}
     rules = {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "zone", "labelSelector": {}}]}
     node = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": [

@@ -1,4 +1,4 @@
-"""Disruption budgets: what preemption and drains leave running, and that nobody waits for no reason."""
+"""Disruption budgets limit preemption and drains, without blocking jobs needlessly."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import Plan
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import resolve_object
@@ -28,7 +28,7 @@ def guarded(*nodes: str, replicas: int, needed: int, name: str = "low", **change
 
 
 def act(world: World) -> None:
-    """What waits is placed, and the nodes do what they shall."""
+    """Place pending allocations and let the nodes carry out their orders."""
     world.schedule()
     act_on_nodes(world)
 
@@ -67,13 +67,13 @@ def running(world: World, name: str = "low") -> int:
         (None, 3, 0),
     ],
 )
-def test_a_budget_means_what_it_does_in_kubernetes(budget: Any, replicas: int, needed: int) -> None:
+def test_budget_has_kubernetes_semantics(budget: Any, replicas: int, needed: int) -> None:
     told = {} if budget is None else {"disruptionBudget": budget}
     assert resolve_object({"name": "web", "command": ["a"], "replicas": replicas, **told}).available_min == needed
 
 
 @pytest.mark.parametrize("budget", [{}, {"minAvailable": 1, "maxUnavailable": 1}, {"minAvailable": "1.5%"}, {"min": 1}])
-def test_a_budget_that_says_nothing_or_two_things_is_refused(budget: Any) -> None:
+def test_budget_with_neither_or_both_fields_is_rejected(budget: Any) -> None:
     with pytest.raises(JobFileError) as refused:
         resolve_object({"name": "web", "command": ["a"], "disruptionBudget": budget})
     assert refused.value.details["field"].startswith("disruptionBudget")
@@ -90,11 +90,11 @@ def test_two_plans_of_two_replicas_do_not_break_a_budget_together() -> None:
     assert world.plan(*plans[0]).refused == ()
     (refusal,) = world.plan(*plans[1]).refused
     assert refusal.code == "budget-used-up"
-    assert refusal.reason == "the disruption budget of default/low: 3 run, 3 have to"
+    assert refusal.reason == "the disruption budget of default/low: 3 available, 3 required"
     assert running(world) == 3
 
 
-def test_one_draft_takes_no_more_than_a_budget_allows() -> None:
+def test_one_plan_preempts_no_more_than_the_budget_allows() -> None:
     world = guarded("a1", "a2", replicas=4, needed=2)
     world.submit(job("high", replicas=4, cpu_millicores=500, priority=9))
     made = draft(world.state, world.now_ms).placements
@@ -102,7 +102,7 @@ def test_one_draft_takes_no_more_than_a_budget_allows() -> None:
     assert world.plan(*made).refused == ()
 
 
-def test_work_that_may_go_is_found_behind_any_number_of_nodes_that_lack_less_and_whose_work_may_not() -> None:
+def test_preemptible_victims_are_found_behind_closer_protected_nodes() -> None:
     world = World(*(f"a{number}" for number in range(12)), cpu=1000)
     world.submit(job("held", replicas=11, cpu_millicores=600, available_min=11))
     world.schedule()
@@ -113,7 +113,7 @@ def test_work_that_may_go_is_found_behind_any_number_of_nodes_that_lack_less_and
     assert [name for name, _ in made.victims or ()] == ["default/free.0"]
 
 
-def test_those_go_who_share_a_gpu_however_long_each_has_run() -> None:
+def test_victims_sharing_a_gpu_are_chosen_regardless_of_run_time() -> None:
     world = World()
     world.register("a1", gpus=Gpus(2, "A100"))
     world.submit(job("low", replicas=4, gpu_thousandths=500, available_min=2))
@@ -134,7 +134,7 @@ def test_a_lost_node_counts_against_the_budget() -> None:
     assert draft(world.state, world.now_ms).placements == ()
 
 
-def test_who_waits_for_a_budget_goes_on_once_it_allows_more_though_no_node_has_more_room() -> None:
+def test_blocked_job_proceeds_when_the_budget_allows_more_without_new_capacity() -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
     first, node = "default/low.0", world.shown("default/low.0")["node"]
     world.ends(first, BAD)
@@ -149,7 +149,7 @@ def test_who_waits_for_a_budget_goes_on_once_it_allows_more_though_no_node_has_m
     assert len(made.victims or ()) == 1
 
 
-def test_who_waits_for_a_budget_goes_on_once_that_is_lowered() -> None:
+def test_blocked_job_proceeds_when_the_budget_is_lowered() -> None:
     world = guarded("a1", replicas=2, needed=2)
     world.submit(job("high", cpu_millicores=500, priority=9))
     drafter = Drafter(world.state)
@@ -158,7 +158,7 @@ def test_who_waits_for_a_budget_goes_on_once_that_is_lowered() -> None:
     assert len(drafter.draft(world.now_ms).placements) == 1
 
 
-def test_what_does_not_run_yet_costs_the_budget_nothing() -> None:
+def test_allocations_not_yet_running_do_not_count_against_the_budget() -> None:
     world = World("a1", cpu=1000)
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2))
     world.schedule()
@@ -168,7 +168,7 @@ def test_what_does_not_run_yet_costs_the_budget_nothing() -> None:
 
 
 @pytest.mark.parametrize("drained", [True, False])
-def test_a_node_that_is_back_first_tells_what_runs_there_before_any_of_it_has_to_go(drained: bool) -> None:
+def test_returning_node_reports_its_workloads_before_any_is_preempted(drained: bool) -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
     there = [name for name in (f"default/low.{n}" for n in range(4)) if world.shown(name)["node"] == "a1"]
     world.lose("a1")
@@ -186,7 +186,7 @@ def test_a_node_that_is_back_first_tells_what_runs_there_before_any_of_it_has_to
     assert running(world) == (3 if drained else 4)
 
 
-def test_a_drain_moves_no_more_than_the_budget_allows_and_goes_on_as_others_run() -> None:
+def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
     world = guarded("a1", "a2", "a3", replicas=4, needed=3)
     world.cordon("a1", "draining")
     for _ in range(6):
@@ -208,7 +208,7 @@ def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> 
 
 
 @pytest.mark.parametrize("changed", [{}, {"env": {"V": "2"}}])
-def test_a_drain_that_waits_for_a_budget_is_no_rollout_for_which_a_submission_waits(changed: dict[str, Any]) -> None:
+def test_drain_blocked_by_a_budget_does_not_count_as_a_rollout(changed: dict[str, Any]) -> None:
     update = Update(unavailable_max=1)
     world = guarded("a1", replicas=1, needed=1, update=update)
     world.submit(job("low", replicas=1, cpu_millicores=500, available_min=1, update=update, **changed))
@@ -219,7 +219,7 @@ def test_a_drain_that_waits_for_a_budget_is_no_rollout_for_which_a_submission_wa
     assert (rollout["phase"], rollout["ready"]) == ("done", 1)
 
 
-def test_a_rollout_goes_on_although_a_drain_beside_it_waits_for_the_budget() -> None:
+def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
     update = Update(unavailable_max=1)
     world = guarded("a1", "a2", "a3", replicas=2, needed=2, update=update)
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2, update=update, env={"V": "2"}))
@@ -293,7 +293,7 @@ def could_go(world: World, name: str, *, whatever_budgets_say: bool = False) -> 
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 3), jobs, st.randoms(use_true_random=False))
-def test_no_budget_is_broken_by_the_cluster_and_nobody_waits_whom_it_could_serve(
+def test_budgets_are_never_violated_and_no_placeable_job_stays_pending(
     nodes: int, wanted: list[tuple[int, int, int, int, tuple[int, ...], int]], dice: Any
 ) -> None:
     world = Random()
@@ -310,27 +310,25 @@ def test_no_budget_is_broken_by_the_cluster_and_nobody_waits_whom_it_could_serve
         if len(each.waiting):
             assert not could_go(world, each.id)
             if not each.ports and not each.spec.gpu_thousandths:
-                told = "disruption budgets keep" in why(world, each.name)
+                told = "disruption budgets prevent" in why(world, each.name)
                 assert told == could_go(world, each.id, whatever_budgets_say=True)
 
 
-def test_everybody_is_told_for_whom_they_wait() -> None:
+def test_explanations_name_the_blocking_budget() -> None:
     world = guarded("a1", replicas=2, needed=2)
     world.submit(job("high", cpu_millicores=500, priority=9))
     world.cordon("a1", "draining")
     node = world.state.node("a1") or {}
     assert node["waits_for"] == [
-        {"job": "default/low", "allocations": 2, "why": "its disruption budget: 2 run, 2 have to"}
+        {"job": "default/low", "allocations": 2, "why": "its disruption budget: 2 available, 2 required"}
     ]
-    assert "2 on a1, which is drained: its disruption budget: 2 run, 2 have to" in why(world, "low")
+    assert "2 on a1, which is draining: its disruption budget: 2 available, 2 required" in why(world, "low")
     world.cordon("a1", "ready")
-    assert why(world, "high").endswith(
-        "disruption budgets keep less important work in place: default/low (2 run, 2 have to)"
-    )
+    assert why(world, "high").endswith("disruption budgets prevent preemption: default/low (2 available, 2 required)")
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=1))
     assert "disruption" not in why(world, "high")
     world.submit(job("high", cpu_millicores=1000, priority=9))
-    assert why(world, "high").endswith("default/low (2 run, 1 have to)"), "one may go, and both would have to"
+    assert why(world, "high").endswith("default/low (2 available, 1 required)"), "one may go, and both would have to"
 
 
 def why(world: World, name: str) -> str:

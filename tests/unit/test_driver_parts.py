@@ -1,4 +1,4 @@
-"""The driver's parts: merging writes, callers and deadlines, slices, counters."""
+"""The driver's components: write merging, pending calls, apply batches, timers and counters."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_only_an_applied_entry_decides_a_proposal() -> None:
     assert len(calls) == 0
 
 
-def test_whose_entry_a_snapshot_may_hold_learns_that_its_fate_is_not_known() -> None:
+def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
     calls, inside, behind = Calls(), Box(), Box()
     for box, index in ((inside, 10), (behind, 11)):
         calls.appended(calls.add(box, 1 << 40, unknown), 3, index)
@@ -117,7 +117,7 @@ def test_deadlines_are_never_early_and_at_most_two_buckets_late() -> None:
     calls.applied_entry(1, 1, None)  # its fate comes too late and finds nobody
 
 
-def test_who_waits_for_an_index_is_answered_when_it_is_applied() -> None:
+def test_call_resolves_when_its_index_is_applied() -> None:
     calls, boxes = Calls(), [Box() for _ in range(3)]
     for box, index in zip(boxes, (5, 3, 7), strict=True):
         calls.wait_applied(calls.add(box, 1 << 40, unknown), index)
@@ -125,7 +125,7 @@ def test_who_waits_for_an_index_is_answered_when_it_is_applied() -> None:
     assert [box.answer for box in boxes] == [5, 3, None]
 
 
-def test_a_caller_that_went_away_is_left_alone() -> None:
+def test_cancelled_call_is_not_resolved() -> None:
     calls, box = Calls(), Box()
     calls.appended(calls.add(box, 1 << 40, unknown), 1, 1)
     box.answer = "cancelled"
@@ -134,7 +134,7 @@ def test_a_caller_that_went_away_is_left_alone() -> None:
     assert len(calls) == 0
 
 
-def test_given_up_waits_are_forgotten() -> None:
+def test_expired_calls_are_removed() -> None:
     calls = Calls()
     for number in range(1000):
         calls.wait_applied(calls.add(Box(), number << 23, unknown), 10**9)
@@ -165,7 +165,7 @@ class Machine:
 
 
 @pytest.mark.parametrize(("cost_ns", "low", "high"), [(1_000, 128, 1024), (100_000, 1, 16), (5_000_000, 1, 1)])
-def test_slices_of_applying_adapt_to_their_cost(cost_ns: int, low: int, high: int) -> None:
+def test_apply_batch_size_adapts_to_its_cost(cost_ns: int, low: int, high: int) -> None:
     clock = Clock()
     machine = Machine(clock, cost_ns)
     applier = Applier(machine, clock, 1 << 30)
@@ -216,7 +216,7 @@ class Timers:
                 work()
 
 
-def test_a_deadline_that_moves_away_costs_no_timer() -> None:
+def test_postponed_deadline_does_not_reset_the_timer() -> None:
     clock, rung = Clock(), []
     timers = Timers(clock)
     alarm = Alarm(clock, timers.call_later, lambda: rung.append(clock.now))
@@ -253,7 +253,7 @@ def opened_store() -> LogStore:
     )
 
 
-def test_a_promise_waits_for_every_write_before_it_and_for_none_after() -> None:
+def test_held_message_waits_only_for_earlier_writes() -> None:
     outflow = Outflow(opened_store())
     assert not outflow.hold(send("free", waits=True)), "nothing is in flight"
     outflow.persist(Persist(1, HardState(1, "n1"), ()))
@@ -288,9 +288,9 @@ def formed_turns(clock: Clock, wire: Wire) -> Turns:
     """A follower of a formed cluster, its election deadline set."""
     store = opened_store()
     voters = {"n1": store.store_id, "n2": "b" * 32, "n3": "c" * 32}
-    founding = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("a" * 32, 1, voters)))
-    store.append(HardState(1, None), [founding])
-    store.recovered = RecoveredLog(HardState(1, None), (founding,))
+    first_entry = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("a" * 32, 1, voters)))
+    store.append(HardState(1, None), [first_entry])
+    store.recovered = RecoveredLog(HardState(1, None), (first_entry,))
     return Turns(
         config=CoreConfig(id="n1", store_id=store.store_id, peers=("n1", "n2", "n3")),
         store=store,
@@ -311,7 +311,7 @@ def test_a_timer_on_time_starts_an_election() -> None:
     assert wire.sent
 
 
-def test_after_a_pause_the_peers_are_heard_before_the_time_out() -> None:
+def test_after_a_pause_messages_are_handled_before_the_timeout() -> None:
     clock, wire = Clock(), Wire()
     turns = formed_turns(clock, wire)
     clock.now = turns.deadline_ns + 3_000_000_000
@@ -325,7 +325,7 @@ def test_after_a_pause_the_peers_are_heard_before_the_time_out() -> None:
     assert turns.core.leader == "n2"
 
 
-def test_after_a_pause_without_a_leader_the_time_out_counts() -> None:
+def test_after_a_pause_without_messages_the_timeout_fires() -> None:
     clock, wire = Clock(), Wire()
     turns = formed_turns(clock, wire)
     clock.now = turns.deadline_ns + 3_000_000_000

@@ -1,4 +1,4 @@
-"""The vectorised engine decides exactly what a slow, plain one decides."""
+"""The vectorized engine makes the same decisions as a simple reference implementation."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from scheduler.engine.decision import Decision, place
 from scheduler.engine.filters import FITS, filters_of, verdicts
 from scheduler.engine.ledger import Booking
 from scheduler.engine.ports import key
+from scheduler.engine.selectors import Int64s
 from scheduler.engine.table import Table
 from scheduler.engine.turn import decide
-from scheduler.engine.world import Int64s, PlacementRequest, World
+from scheduler.engine.world import PlacementRequest, World
 from scheduler.model import Taint, TaintEffect, Toleration
 
 ALWAYS = ("cpu", "memory", "pids", "ephemeral-storage")
@@ -309,7 +310,7 @@ def asks(draw: st.DrawFn) -> list[Ask]:
 
 @settings(max_examples=150, deadline=None)
 @given(worlds(), asks())
-def test_the_class_table_decides_like_the_plain_reference(nodes: list[Node], wanted: list[Ask]) -> None:
+def test_score_table_matches_the_reference(nodes: list[Node], wanted: list[Ask]) -> None:
     world = world_of(nodes)
     requests = [(ask.job, request_of(nodes, ask)) for ask in wanted]
     decisions = place_all(world, requests)
@@ -324,7 +325,7 @@ def test_the_class_table_decides_like_the_plain_reference(nodes: list[Node], wan
 
 @settings(max_examples=80, deadline=None)
 @given(worlds(), asks())
-def test_one_decision_without_the_table_is_the_same(nodes: list[Node], wanted: list[Ask]) -> None:
+def test_uncached_placement_matches_the_reference(nodes: list[Node], wanted: list[Ask]) -> None:
     ask = wanted[0]
     expected = slow_place(nodes, ask)
     assert place(world_of(nodes), request_of(nodes, ask)).node == (expected.name if expected else None)
@@ -342,7 +343,7 @@ def test_each_node_is_given_its_first_failing_filter(nodes: list[Node], wanted: 
 
 @settings(max_examples=30, deadline=None)
 @given(worlds(), asks())
-def test_deciding_changes_nothing_of_the_world(nodes: list[Node], wanted: list[Ask]) -> None:
+def test_selection_does_not_modify_the_cluster_view(nodes: list[Node], wanted: list[Ask]) -> None:
     world = world_of(nodes)
     before = [array.copy() for array in (*world.capacity, *world.used)]
     place_all(world, [(ask.job, request_of(nodes, ask)) for ask in wanted])
@@ -350,7 +351,7 @@ def test_deciding_changes_nothing_of_the_world(nodes: list[Node], wanted: list[A
         assert (array == was).all()
 
 
-def test_a_class_dropped_from_the_table_is_computed_anew_with_all_bookings() -> None:
+def test_evicted_row_is_recomputed_with_all_assumptions() -> None:
     nodes = [Node(f"n{k}", (4000, 1 << 30, 100, 0), [0, 0, 0, 0], True, True, []) for k in range(5)]
     wanted = [Ask(f"default/{name}", f"default/{name}.{n}", (100, 64, 1, 0), ()) for n in range(6) for name in "abc"]
     table = Table(world_of(nodes))

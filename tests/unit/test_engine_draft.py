@@ -1,14 +1,14 @@
-"""Drafting plans: turns between jobs, limits, what is in flight, and what is blocked."""
+"""Planning: fairness between jobs, limits, in-flight placements and blocked jobs."""
 
 from __future__ import annotations
 
 import collections
 
 from scheduler.commands import Placement
-from scheduler.engine import draft
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.profiles import BUILT_IN, PREFERENCE_WEIGHT
+from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.profiles import BUILT_IN
 from scheduler.engine.scores import AMOUNT_MAX, LEAST, UNIT, free_of
+from scheduler.engine.world import PREFERENCE_WEIGHT
 from scheduler.evaluations import pending
 from scheduler.model import Gpus
 from tests.support.scheduler_world import BAD, World, job
@@ -27,7 +27,7 @@ def test_replicas_spread_over_equal_nodes() -> None:
     assert sorted(collections.Counter(nodes_of(world)).values()) == [2, 2, 2, 2]
 
 
-def test_replicas_that_ask_for_next_to_nothing_spread_too() -> None:
+def test_replicas_with_tiny_requests_spread_too() -> None:
     world = World("a1", "a2", "a3")
     world.register("big", cpu=400_000, memory=1 << 42)
     world.submit(job(replicas=4, cpu_millicores=1, memory_bytes=1))
@@ -54,7 +54,7 @@ def test_different_jobs_do_not_all_prefer_the_same_of_equal_nodes() -> None:
     assert first == {"a1", "a2", "a3"}
 
 
-def test_every_replica_drafts_the_same_plan() -> None:
+def test_every_replica_makes_the_same_plan() -> None:
     worlds = [World("a1", "a2", "a3"), World("a1", "a2", "a3")]
     for world in worlds:
         world.submit(job(replicas=20))
@@ -64,7 +64,7 @@ def test_every_replica_drafts_the_same_plan() -> None:
     assert len(drafts[0].placements) == 27
 
 
-def test_a_draft_never_books_more_than_fits() -> None:
+def test_plan_never_exceeds_capacity() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job(replicas=30))
     made = draft(world.state, world.now_ms)
@@ -105,7 +105,7 @@ def test_nodes_without_a_session_get_nothing() -> None:
     assert draft(world.state, world.now_ms, absent=["a1", "a2"]).blocked == ("default/web",)
 
 
-def test_what_is_in_flight_is_neither_placed_again_nor_overbooked() -> None:
+def test_in_flight_placements_are_not_repeated_and_hold_capacity() -> None:
     world = World("a1", "a2", cpu=200)
     world.submit(job(replicas=5, ports=()))
     first = draft(world.state, world.now_ms, limit=2)
@@ -136,7 +136,7 @@ def test_skipped_attempts_are_left_out_but_not_later_attempts_of_them() -> None:
     assert [item.attempt for item in draft(world.state, world.now_ms, skip=skip).placements] == [2]
 
 
-def test_back_off_is_waited_for() -> None:
+def test_back_off_delays_placement() -> None:
     world = World("a1")
     world.submit(job())
     world.schedule()
@@ -151,7 +151,7 @@ def test_without_nodes_everything_is_blocked() -> None:
     assert draft(world.state, world.now_ms).blocked == ("default/web",)
 
 
-def test_no_total_and_no_amount_is_too_large() -> None:
+def test_scores_and_amounts_do_not_overflow() -> None:
     for profile in BUILT_IN.values():
         assert UNIT * (sum(profile.weights.values()) + max(profile.own, 4 * PREFERENCE_WEIGHT)) < -LEAST
     assert AMOUNT_MAX * UNIT < 1 << 63
@@ -163,7 +163,7 @@ def test_no_total_and_no_amount_is_too_large() -> None:
     assert free_of((1 << 60, 1 << 60), (1, 1)) > (0, 0)
 
 
-def test_jobs_that_wait_for_the_first_node_are_looked_at_once() -> None:
+def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
     """Each draft looked at the same few again, and asked for another at once: a core spun until a node came."""
     world = World()
     for number in range(40):
@@ -173,7 +173,7 @@ def test_jobs_that_wait_for_the_first_node_are_looked_at_once() -> None:
     assert [drafted.more for drafted in drafts][-2:] == [False, False]
 
 
-def test_gpus_that_a_gang_had_for_a_moment_are_no_news_to_others() -> None:
+def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
     """Each of two had the other look again: a core spun until something else changed."""
     world = World()
     for node in ("a1", "b1"):
@@ -185,7 +185,7 @@ def test_gpus_that_a_gang_had_for_a_moment_are_no_news_to_others() -> None:
     assert [drafted.more for drafted in drafts][-2:] == [False, False]
 
 
-def test_many_that_fit_nowhere_are_soon_looked_at_where_nobody_could_make_room() -> None:
+def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
     world = World("a1")
     for number in range(80):
         world.submit(job(f"j{number}", cpu_millicores=4000 + number, priority=number))
@@ -195,7 +195,7 @@ def test_many_that_fit_nowhere_are_soon_looked_at_where_nobody_could_make_room()
     assert (len(made.blocked), made.more) == (80, False)
 
 
-def test_what_came_to_nothing_wakes_who_needs_its_gpu() -> None:
+def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:
     """No amount of anything else changes then."""
     world = World()
     world.register("a1", gpus=Gpus(1, "m"))
@@ -204,7 +204,7 @@ def test_what_came_to_nothing_wakes_who_needs_its_gpu() -> None:
     assert [len(drafter.draft(world.now_ms).placements) for _ in range(2)] == [1, 1]
 
 
-def test_who_waited_for_less_important_work_in_flight_displaces_it_once_it_is_placed() -> None:
+def test_lower_priority_in_flight_is_preempted_once_it_is_placed() -> None:
     world = World("a1", cpu=1000)
     world.submit(job("low", cpu_millicores=1000))
     drafter = Drafter(world.state)
@@ -216,7 +216,7 @@ def test_who_waited_for_less_important_work_in_flight_displaces_it_once_it_is_pl
     assert high.victims == (("default/low.0", world.state.index),)
 
 
-def test_room_may_be_made_for_a_port_that_somebody_in_flight_needs_too() -> None:
+def test_preemption_may_free_a_port_that_an_in_flight_placement_needs() -> None:
     world = World("a1")
     for name in ("web", "api"):
         world.submit(job(name, ports=(80,)))
@@ -227,7 +227,7 @@ def test_room_may_be_made_for_a_port_that_somebody_in_flight_needs_too() -> None
     assert [made.allocation for made in drafter.draft(world.now_ms).placements] == ["default/web.0"]
 
 
-def test_what_flies_to_another_node_than_it_did_is_booked_there() -> None:
+def test_in_flight_placement_that_changes_node_is_assumed_on_the_new_one() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("web", cpu_millicores=1000))
     drafter = Drafter(world.state)
@@ -242,7 +242,7 @@ def flying(placement: Placement) -> dict[tuple[str, int], Placement]:
     return {(placement.allocation, placement.attempt): placement}
 
 
-def test_a_draft_that_takes_in_what_landed_or_meets_new_requests_places_less() -> None:
+def test_retiring_placements_and_building_rows_use_up_the_cycle_budget() -> None:
     world = World(*(f"n{number}" for number in range(1_100)))
     drafter = Drafter(world.state)
     world.submit(job(replicas=300))

@@ -1,4 +1,4 @@
-"""A drafter that remembers decides like one that starts anew, whatever happens in between."""
+"""A planner with warm caches makes the same decisions as a new one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from scheduler import commands
 from scheduler.commands import Placement
-from scheduler.engine import Drafter, drafting, drafts
+from scheduler.engine import drafting, drafts
+from scheduler.engine.drafts import Drafter
 from scheduler.engine.table import Table
 from scheduler.model import (
     Gpus,
@@ -106,7 +107,7 @@ gpu_steps = st.one_of(
 
 
 class Twins:
-    """Two states with one history: one's drafter lives as long as the state, the other's a draft."""
+    """Two states with one history: one keeps its planner, the other gets a new one for each plan."""
 
     def __init__(self) -> None:
         self.worlds = [World(*NODES, cpu=2000), World(*NODES, cpu=2000)]
@@ -228,7 +229,7 @@ CAME_BACK = [
 @example(ENDS_ANYWAY)
 @settings(max_examples=120, deadline=None)
 @given(st.lists(steps, min_size=5, max_size=40))
-def test_what_is_remembered_changes_no_decision(history: list[tuple[str, Any]]) -> None:
+def test_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
     twins = Twins()
     for what, how in history:
         if what == "absent":
@@ -251,7 +252,7 @@ OTHER_DEVICES = [
 @example(OTHER_DEVICES)
 @settings(max_examples=150, deadline=None)
 @given(st.lists(gpu_steps, min_size=10, max_size=50))
-def test_what_is_remembered_of_gpus_changes_no_decision(history: list[tuple[str, Any]]) -> None:
+def test_gpu_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
     """Where each booking of a device changes what the others are worth."""
     twins = Twins()
     for node in NODES:
@@ -262,7 +263,7 @@ def test_what_is_remembered_of_gpus_changes_no_decision(history: list[tuple[str,
     twins.draft(12)
 
 
-def test_a_node_on_which_another_device_is_taken_than_before_is_looked_at_again() -> None:
+def test_node_is_rescored_when_another_device_is_assigned() -> None:
     """One allocation has ended, and another decider's has its processors and memory, but not its GPUs."""
     world = World()
     world.register("a", gpus=Gpus(2, "x"))
@@ -282,7 +283,7 @@ def test_a_node_on_which_another_device_is_taken_than_before_is_looked_at_again(
 
 
 class LongQueue(Twins):
-    """Twins of which only one has a drafter that lives on."""
+    """Twins of which only one keeps its planner."""
 
     def draft(self, count: int) -> None:
         """Draft until nothing more is found, and have all of it committed."""
@@ -294,7 +295,7 @@ class LongQueue(Twins):
         raise AssertionError("it never comes to rest")
 
     def at_rest(self) -> None:
-        """Whoever still waits fits nowhere, as somebody finds who looks at everything anew."""
+        """Check with a new planner that the remaining pending allocations fit nowhere."""
         self.draft(12)
         fresh, world = Drafter(self.worlds[1].state), self.worlds[1]
         more = True
@@ -326,14 +327,14 @@ NEAR_A_NOMINEE = [
     ("submit", job("db", replicas=5, ports=(80,))), ("submit", job("etl", rules=RULES["near"])),
     ("submit", job("web", ports=(80,), priority=5)),
 ]  # fmt: skip
-"""Who waits for its victim to leave is nobody to be near yet: apply would refuse one plan after the other."""
+"""A nominated allocation does not satisfy pod affinity yet: apply would reject one plan after another."""
 
 
 @example(NEAR_A_NOMINEE)
 @settings(max_examples=60, deadline=None)
 @given(st.lists(crowding, min_size=20, max_size=40))
-def test_who_made_way_in_a_long_line_is_not_forgotten(history: list[tuple[str, Any]]) -> None:
-    with patch.object(drafts, "LINE_MAX", 1), patch.object(drafting, "LINE_MAX", 1):
+def test_jobs_blocked_in_a_long_queue_are_not_lost(history: list[tuple[str, Any]]) -> None:
+    with patch.object(drafts, "LONG_QUEUE_JOBS", 1), patch.object(drafting, "LONG_QUEUE_JOBS", 1):
         twins = LongQueue()
         for what, how in history:
             if what == "absent":
@@ -343,7 +344,7 @@ def test_who_made_way_in_a_long_line_is_not_forgotten(history: list[tuple[str, A
             twins.at_rest()
 
 
-def test_an_attempt_of_unknown_fate_and_the_next_one_may_be_in_flight_together() -> None:
+def test_attempt_with_unknown_outcome_and_its_successor_may_both_be_in_flight() -> None:
     world = World("a1", "a2")
     world.submit(job())
     world.submit(job("other"))
@@ -357,7 +358,7 @@ def test_an_attempt_of_unknown_fate_and_the_next_one_may_be_in_flight_together()
     assert len(drafter.draft(world.now_ms).placements) == 2
 
 
-def test_a_plan_in_flight_may_name_a_victim_that_is_long_forgotten() -> None:
+def test_in_flight_plan_may_name_a_garbage_collected_victim() -> None:
     world = World("a1")
     world.submit(job("db", cpu_millicores=3000))
     world.schedule()

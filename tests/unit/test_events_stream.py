@@ -56,7 +56,7 @@ async def test_changes_come_in_order_then_heartbeats_then_the_end() -> None:
     assert (lines[-1]["k"], lines[-1]["index"]) == ("end", 2)
 
 
-async def test_a_reader_of_forgotten_changes_is_told_of_the_gap() -> None:
+async def test_subscriber_of_dropped_changes_is_notified_of_the_gap() -> None:
     services, response = Services(changes_max=2), Response()
     for index in range(1, 6):
         services.changelog.add(index, [("job", {})])
@@ -67,7 +67,7 @@ async def test_a_reader_of_forgotten_changes_is_told_of_the_gap() -> None:
     await task
 
 
-async def test_a_reader_overtaken_by_the_ring_is_dropped_with_a_last_line() -> None:
+async def test_slow_subscriber_is_disconnected_with_a_final_line() -> None:
     services, response = Services(changes_max=3), Response()
     services.changelog.add(1, [("job", {})])
     _, task = start(services, response, 0)
@@ -83,10 +83,10 @@ async def test_a_reader_overtaken_by_the_ring_is_dropped_with_a_last_line() -> N
         await task
     last = response.lines[-1]
     assert last["k"] == "dropped"
-    assert last["hint"] == f"go on with ?since={last['index']}"
+    assert last["hint"] == f"resume with ?since={last['index']}"
 
 
-async def test_others_have_their_turns_while_a_long_past_is_told() -> None:
+async def test_long_replay_yields_to_the_event_loop() -> None:
     pages = 4
     services, response = Services(changes_max=pages * LINES_MAX), Response()
     for index in range(1, pages * LINES_MAX + 1):

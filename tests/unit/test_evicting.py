@@ -1,4 +1,4 @@
-"""Work that tolerates a NoExecute taint for a time (`tolerationSeconds`) leaves when that is over, and no sooner."""
+"""An allocation is evicted when its `tolerationSeconds` for a NoExecute taint expires, and no sooner."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def looks(world: World, after_s: float = 0.0) -> str:
     return world.state_of("default/web.0")
 
 
-def test_it_stays_for_as_long_as_it_tolerates_the_taint_and_then_moves() -> None:
+def test_allocation_moves_when_its_toleration_expires() -> None:
     world = running(stays(30))
     taint(world, GONE)
     assert looks(world, 29.999) == "running"
@@ -65,7 +65,7 @@ def test_it_stays_for_as_long_as_it_tolerates_the_taint_and_then_moves() -> None
     assert (world.shown("default/web.0")["node"], world.state_of("default/web.0")) == ("a2", "placed")
 
 
-def test_a_taint_that_is_taken_back_in_time_moves_nothing_and_a_new_one_counts_anew() -> None:
+def test_removing_a_taint_cancels_eviction_and_a_new_taint_restarts_the_timer() -> None:
     world = running(stays(30))
     taint(world, GONE)
     assert looks(world, 20) == "running"
@@ -75,7 +75,7 @@ def test_a_taint_that_is_taken_back_in_time_moves_nothing_and_a_new_one_counts_a
     assert (looks(world, 20), looks(world, 10)) == ("running", "stopping")
 
 
-def test_another_taint_or_a_new_registration_does_not_begin_the_time_anew() -> None:
+def test_another_taint_or_reregistration_does_not_restart_the_timer() -> None:
     world = running(stays(30), stays(UNSET, "other"))
     taint(world, GONE)
     world.now_ms += 20_000
@@ -84,7 +84,7 @@ def test_another_taint_or_a_new_registration_does_not_begin_the_time_anew() -> N
     assert (looks(world, 9), looks(world, 1)) == ("running", "stopping")
 
 
-def test_the_first_toleration_that_matches_counts_and_the_first_taint_that_runs_out() -> None:
+def test_first_matching_toleration_and_first_expiring_taint_apply() -> None:
     world = running(stays(30), stays(5), stays(UNSET, "other"))
     taint(world, GONE, OTHER)
     assert (looks(world, 29), looks(world, 1)) == ("running", "stopping")
@@ -93,7 +93,7 @@ def test_the_first_toleration_that_matches_counts_and_the_first_taint_that_runs_
     assert (looks(world, 9), looks(world, 1)) == ("running", "stopping")
 
 
-def test_new_work_does_not_begin_where_it_would_have_to_leave_again() -> None:
+def test_new_allocations_avoid_nodes_that_would_evict_them() -> None:
     """It would be stopped there again and again, as long as there is no room elsewhere."""
     world = World("a1")
     taint(world, GONE)
@@ -108,7 +108,7 @@ def test_new_work_does_not_begin_where_it_would_have_to_leave_again() -> None:
     assert world.state_of("default/web.0") == "placed"
 
 
-def test_what_is_of_an_earlier_revision_goes_by_what_that_one_tolerates() -> None:
+def test_old_allocation_uses_the_tolerations_of_its_revision() -> None:
     """Else a rolling update would stop everything at once."""
     rolling = resolve_object(
         {"name": "web", "command": ["/bin/sleep", "9"], "strategy": {"rollingUpdate": {"maxUnavailable": 1}}}
@@ -132,7 +132,7 @@ def test_what_is_of_an_earlier_revision_goes_by_what_that_one_tolerates() -> Non
         ((stays(UNSET),), (stays(30),), None),
     ],
 )
-def test_what_waits_for_its_rollout_leaves_as_its_own_revision_says(before: Any, now: Any, leaves_s: Any) -> None:
+def test_allocation_awaiting_rollout_is_evicted_by_its_own_revision(before: Any, now: Any, leaves_s: Any) -> None:
     """A canary may stand for days: what runs beside it must not stay on a node that is to be empty."""
     canary = resolve_object({"name": "web", "command": ["/bin/sleep", "9"], "strategy": {"canary": 1}}).update
     world = running(*before, replicas=2)
@@ -158,7 +158,7 @@ def test_a_rollback_does_not_make_a_taint_older_than_it_is() -> None:
     assert world.state_of(old) == "running"
 
 
-def test_what_was_to_stop_before_its_machine_was_off_is_replaced_all_the_same() -> None:
+def test_stopping_allocation_on_an_out_of_service_node_is_replaced() -> None:
     """It will never report its exit, and is told to stop only once."""
     world = running(stays(30, ""))
     taint(world, GONE)
@@ -170,7 +170,7 @@ def test_what_was_to_stop_before_its_machine_was_off_is_replaced_all_the_same() 
     assert world.shown("default/web.0")["node"] == "a2"
 
 
-def test_a_new_leader_and_a_restored_state_go_on_counting() -> None:
+def test_timer_survives_leader_change_and_restore() -> None:
     world = running(stays(30))
     taint(world, GONE)
     looks(world, 20)
@@ -181,7 +181,7 @@ def test_a_new_leader_and_a_restored_state_go_on_counting() -> None:
     assert (looks(world, 9), looks(world, 1)) == ("running", "stopping")
 
 
-def test_explain_says_how_long_it_stays() -> None:
+def test_explain_shows_the_time_until_eviction() -> None:
     world = running(stays(30))
     taint(world, GONE)
     found = explain(world.state, "default/web", world.now_ms + 10_000)
@@ -189,7 +189,7 @@ def test_explain_says_how_long_it_stays() -> None:
     assert "they leave: 1 on a1, the first in 20 s" in found["reason"]
 
 
-def test_the_leader_has_it_stopped_and_nothing_else() -> None:
+def test_controller_evicts_only_the_expired_allocation() -> None:
     world, proposed = running(stays(1)), list[commands.Command]()
     taint(world, GONE)
 
@@ -211,7 +211,7 @@ def test_the_leader_has_it_stopped_and_nothing_else() -> None:
     assert world.state_of("default/web.0") == "stopping"
 
 
-def test_a_leader_at_rest_looks_again_when_a_node_is_tainted() -> None:
+def test_idle_controller_wakes_when_a_node_is_tainted() -> None:
     """Else what has a second stays for as long as nobody would have looked."""
     world, told = running(stays(1)), list[commands.Command]()
 
@@ -239,7 +239,7 @@ def test_a_leader_at_rest_looks_again_when_a_node_is_tainted() -> None:
 
 
 @pytest.mark.parametrize("seconds", [UNSET, 30])
-def test_only_what_ends_needs_a_newer_program(seconds: Any) -> None:
+def test_only_time_limited_tolerations_need_a_newer_version(seconds: Any) -> None:
     """Without it neither commands nor the state differ from those of programs that do not know it."""
     spec = job(tolerations=(stays(seconds),))
     ends = seconds is not UNSET
@@ -278,7 +278,9 @@ STEPS = st.lists(
 
 
 @given(tolerations=TOLERATIONS, steps=STEPS)
-def test_as_in_kubernetes(tolerations: tuple[Toleration, ...], steps: list[tuple[str, Taint, int]]) -> None:
+def test_toleration_seconds_match_kubernetes(
+    tolerations: tuple[Toleration, ...], steps: list[tuple[str, Taint, int]]
+) -> None:
     world = running(*(replace(toleration) for toleration in tolerations))
     pod, taints = Pod(tolerations, world.now_ms), dict[str, int]()
     for do, which, after_s in steps:

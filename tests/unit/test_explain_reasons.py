@@ -1,4 +1,4 @@
-"""Explanations: the filter, the numbers, the nearest miss, in words."""
+"""Placement explanations: failing filters, amounts, the nearest miss and the reason text."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def of(world: World, name: str = "web", **options: Any) -> dict[str, Any]:
     return found
 
 
-def test_what_is_no_job_has_no_explanation() -> None:
+def test_unknown_job_has_no_explanation() -> None:
     assert explain(World("a1").state, "default/web", 0) is None
     assert why_not_placed(World("a1").state, "default/web", 0) == ""
 
@@ -46,7 +46,7 @@ def test_a_waiting_allocation_names_the_filter_the_numbers_and_the_nearest_chang
     assert why_not_placed(world.state, "default/web", world.now_ms) == found["reason"]
 
 
-def test_doing_what_the_nearest_change_says_makes_it_fit() -> None:
+def test_applying_the_suggested_change_makes_the_job_fit() -> None:
     world = World("a1", "a2")
     world.submit(job("base", replicas=2, cpu_millicores=3000))
     world.schedule()
@@ -56,7 +56,7 @@ def test_doing_what_the_nearest_change_says_makes_it_fit() -> None:
     assert len(world.schedule().placed) == 1
 
 
-def test_a_node_that_misses_in_one_thing_is_nearer_than_one_that_misses_in_two() -> None:
+def test_node_failing_one_filter_is_nearer_than_one_failing_two() -> None:
     world = World()
     world.register("small", cpu=90, memory=MIB)
     world.register("nearly", cpu=80, memory=GIB)
@@ -64,14 +64,17 @@ def test_a_node_that_misses_in_one_thing_is_nearer_than_one_that_misses_in_two()
     assert of(world)["nearest"]["node"] == "nearly"
 
 
-def test_no_node_is_to_be_given_the_name_of_another() -> None:
+def test_relabelling_a_node_name_is_never_suggested() -> None:
     world = World("a1", "a2")
     world.submit(job("first", ports=(80,), node_selector=(("skerry/node", "a2"),)))
     world.schedule()
     world.submit(job(ports=(80,), node_selector=(("skerry/node", "a2"),)))
     assert of(world)["nearest"] == {"node": "a2", "change": "free port 80 on a2 (held by default/first.0)"}
     world.submit(job(node_selector=(("skerry/node", "a9"),)))
-    assert of(world)["nearest"] == {"node": "a1", "change": "select no skerry/node=a9, which a1 cannot be given"}
+    assert of(world)["nearest"] == {
+        "node": "a1",
+        "change": "remove the selector skerry/node=a9, which cannot be set on a1",
+    }
 
 
 def test_a_shortage_of_several_things_lists_every_change() -> None:
@@ -145,7 +148,7 @@ def test_a_back_off_is_explained_with_its_length_and_the_last_exit() -> None:
     assert found["placed"] is False
 
 
-def test_why_a_program_could_not_be_started_is_said() -> None:
+def test_start_failure_is_explained() -> None:
     world = World("a1")
     world.submit(job())
     world.schedule()
@@ -168,7 +171,7 @@ def test_a_stopped_job_says_so() -> None:
     world.submit(job())
     world.schedule()
     world.stop()
-    assert of(world)["reason"] == "the job was stopped; 1 attempts are still to end"
+    assert of(world)["reason"] == "the job was stopped; 1 attempts have not exited yet"
     world.ends("default/web.0")
     assert of(world)["reason"] == "the job was stopped"
 
@@ -182,13 +185,13 @@ def test_a_job_without_nodes_is_explained_too() -> None:
 
 
 @pytest.mark.parametrize(("kind", "state"), [("service", "running"), ("batch", "complete")])
-def test_a_job_of_nothing_is_placed(kind: str, state: str) -> None:
+def test_job_with_zero_replicas_counts_as_placed(kind: str, state: str) -> None:
     world = World("a1")
     world.submit(job(replicas=0, kind=kind))
     assert (of(world)["placed"], of(world)["state"]) == (True, state)
 
 
-def test_a_job_that_wants_no_allocations_any_more_has_none_to_explain() -> None:
+def test_job_scaled_to_zero_has_no_allocation_to_explain() -> None:
     world = World("a1")
     world.submit(job())
     world.schedule()
@@ -203,7 +206,7 @@ def test_nodes_are_listed_by_name() -> None:
     assert [item["node"] for item in of(world)["nodes"]] == ["a1", "b2", "c3"]
 
 
-def test_what_no_node_could_ever_hold_is_told_with_the_nearest_miss() -> None:
+def test_infeasible_job_is_reported_with_the_nearest_miss() -> None:
     world = World("a1", "a2")
     world.register("a3", memory=8 * GIB)
     misfit = could_ever_fit(world.state, job(memory_bytes=12 * GIB))
@@ -216,7 +219,7 @@ def test_what_no_node_could_ever_hold_is_told_with_the_nearest_miss() -> None:
     assert misfit["reason"].startswith("no node could ever hold it")
 
 
-def test_what_would_fit_an_empty_node_may_wait_even_if_all_are_full_or_cordoned() -> None:
+def test_job_that_fits_an_empty_node_is_feasible_even_if_all_are_full_or_cordoned() -> None:
     world = World("a1", cpu=100)
     world.submit(job(ports=(80,)))
     world.schedule()
@@ -226,7 +229,7 @@ def test_what_would_fit_an_empty_node_may_wait_even_if_all_are_full_or_cordoned(
     assert could_ever_fit(world.state, job("other")) is None, "it may tolerate that, or the taint be taken back"
 
 
-def test_without_nodes_nothing_is_refused_for_ever() -> None:
+def test_no_job_is_infeasible_in_a_cluster_without_nodes() -> None:
     assert could_ever_fit(World().state, job(cpu_millicores=10**9)) is None
 
 

@@ -1,4 +1,4 @@
-"""Programs of one cluster understand each other, and agree on what a command does: nobody upgrades all at once."""
+"""Wire formats and command semantics stay compatible across versions, so that rolling upgrades work."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ Ping 2 | number: int
         (BEFORE.replace("Ping 2", "Ping 4"), "stay"),
     ],
 )
-def test_what_an_older_program_could_not_follow_is_named(now: str, problem: str) -> None:
+def test_incompatible_format_changes_are_reported(now: str, problem: str) -> None:
     assert problem in "\n".join(formats.broken(BEFORE, now) or [""])
     assert bool(formats.broken(BEFORE, now)) == bool(problem)
 
 
-def test_every_recorded_command_does_what_it_always_did() -> None:
+def test_recorded_commands_keep_their_effect() -> None:
     """Else replicas of two programs would differ from the first such command on, and refuse all writes in the end."""
     kept = recorded.read()
     assert kept.format == FORMAT, f"{ADVICE}, then run python -m tests.support.recorded"

@@ -1,4 +1,4 @@
-"""Gangs: all or none, in the draft and at apply, and no two of them hold half of what the other needs."""
+"""Gang scheduling is all-or-nothing in the planner and at apply, and gangs do not deadlock each other."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from scheduler.commands import SetNodeLabels
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import load_job, resolve_object
@@ -22,7 +22,7 @@ def placed(world: World, name: str) -> int:
     return world.state.books.jobs.by_id[f"default/{name}"].live
 
 
-def test_a_gang_waits_until_there_is_room_for_all_of_it() -> None:
+def test_gang_waits_until_all_members_fit() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("other", cpu_millicores=600))
     world.schedule()
@@ -37,7 +37,7 @@ def test_a_gang_waits_until_there_is_room_for_all_of_it() -> None:
     assert placed(world, "gang") == 4
 
 
-def test_a_gang_too_large_for_all_nodes_is_told_so_though_they_are_full() -> None:
+def test_gang_too_large_for_the_cluster_is_explained_even_when_nodes_are_full() -> None:
     world = World("a1", "a2", "a3", cpu=1000)
     world.submit(job("other", replicas=3, cpu_millicores=500))
     world.schedule()
@@ -47,7 +47,7 @@ def test_a_gang_too_large_for_all_nodes_is_told_so_though_they_are_full() -> Non
     assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 3 at once")
 
 
-def test_a_gang_that_fits_is_not_told_that_it_does_not() -> None:
+def test_gang_that_fits_is_not_reported_as_too_large() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("gang", replicas=3, cpu_millicores=300, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
@@ -58,7 +58,7 @@ def test_a_gang_that_fits_is_not_told_that_it_does_not() -> None:
 @pytest.mark.parametrize(
     ("asks", "rooms"), [({"ports": (80,)}, 2), ({"gpu_thousandths": 2000}, 2), ({"gpu_thousandths": 700}, 4)]
 )
-def test_a_gang_is_told_how_many_have_room_by_ports_and_gpus(asks: dict[str, Any], rooms: int) -> None:
+def test_gang_explanation_counts_ports_and_gpus(asks: dict[str, Any], rooms: int) -> None:
     world = in_racks(2)
     world.submit(job("gang", replicas=5, gang=True, **asks))
     found = explain(world.state, "default/gang", world.now_ms)
@@ -66,7 +66,7 @@ def test_a_gang_is_told_how_many_have_room_by_ports_and_gpus(asks: dict[str, Any
     assert found["reason"].endswith(f"even if nothing else ran, the nodes would have room for {rooms} at once")
 
 
-def test_a_gang_is_told_that_it_waits_for_those_that_back_off() -> None:
+def test_gang_explanation_mentions_members_in_backoff() -> None:
     world = World("a1", cpu=1000)
     world.submit(job("gang", kind="batch", gang=True))
     world.schedule()
@@ -75,10 +75,10 @@ def test_a_gang_is_told_that_it_waits_for_those_that_back_off() -> None:
     assert draft(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert found["reason"].endswith("once none of it backs off any more")
+    assert found["reason"].endswith("once no member is in backoff")
 
 
-def test_whom_a_gang_has_to_be_apart_from_does_not_make_it_too_large_for_all_nodes() -> None:
+def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("low"))
     world.schedule()
@@ -90,7 +90,7 @@ def test_whom_a_gang_has_to_be_apart_from_does_not_make_it_too_large_for_all_nod
 
 
 @pytest.mark.parametrize(("needed", "is_told"), [(7, True), (3, False)])
-def test_a_gang_that_waits_for_a_disruption_budget_is_told_whose(needed: int, is_told: bool) -> None:
+def test_gang_explanation_names_the_blocking_budget(needed: int, is_told: bool) -> None:
     world = World("a1", "a2", "a3", cpu=1000)
     world.submit(job("low", kind="batch", replicas=9, cpu_millicores=300, available_min=needed))
     world.schedule()
@@ -100,10 +100,10 @@ def test_a_gang_that_waits_for_a_disruption_budget_is_told_whose(needed: int, is
     assert (draft(world.state, world.now_ms).placements == ()) == is_told
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
-    assert ("keep less important work in place: default/low" in found["reason"]) == is_told
+    assert ("budgets prevent preemption: default/low" in found["reason"]) == is_told
 
 
-def test_a_gang_that_asks_for_what_no_node_has_is_explained() -> None:
+def test_gang_requesting_an_unknown_resource_is_explained() -> None:
     world = World("a1")
     world.submit(job("gang", replicas=2, extended={"example.com/fpga": 1}, gang=True))
     found = explain(world.state, "default/gang", world.now_ms)
@@ -111,7 +111,7 @@ def test_a_gang_that_asks_for_what_no_node_has_is_explained() -> None:
     assert "1 fail example.com/fpga" in found["reason"]
 
 
-def test_apply_takes_no_part_of_a_gang_and_leaves_no_trace_of_the_check() -> None:
+def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("gang", replicas=3, cpu_millicores=500, gang=True))
     before = world.state.freeze().digest().split(":")[0]
@@ -155,7 +155,7 @@ def leaving(world: World) -> list[str]:
     return [item["id"] for each in shown for item in each["allocations"] if item["state"] == "stopping"]
 
 
-def test_room_is_made_for_all_of_a_gang_and_kept_until_the_last_has_left() -> None:
+def test_preemption_holds_capacity_for_the_whole_gang_until_all_victims_exit() -> None:
     world = crowded("a1", "a2", "a3")
     world.submit(job("gang", replicas=3, cpu_millicores=700, gang=True, priority=9))
     assert world.schedule().refused == ()
@@ -168,7 +168,7 @@ def test_room_is_made_for_all_of_a_gang_and_kept_until_the_last_has_left() -> No
     assert {name for name, _, _ in world.schedule().placed} == {f"default/gang.{number}" for number in range(3)}
 
 
-def test_nobody_is_stopped_for_a_gang_that_would_not_fit_all_the_same() -> None:
+def test_nothing_is_preempted_for_a_gang_that_still_would_not_fit() -> None:
     world = crowded("a1", "a2", "a3")
     world.submit(job("fixed", cpu_millicores=900, priority=9, node_selector=(("skerry/node", "a3"),)))
     world.schedule()
@@ -180,7 +180,7 @@ def test_nobody_is_stopped_for_a_gang_that_would_not_fit_all_the_same() -> None:
     assert len(made.victims or ()) == 3, "what the gang would have stopped is not believed to leave"
 
 
-def test_a_gang_that_lost_some_of_its_room_to_more_important_work_begins_anew() -> None:
+def test_gang_starts_over_after_losing_nominated_capacity_to_a_higher_priority() -> None:
     world = crowded("a1", "a2", "a3")
     world.submit(job("gang", replicas=3, cpu_millicores=700, gang=True, priority=5))
     world.schedule()
@@ -196,7 +196,7 @@ def test_a_gang_that_lost_some_of_its_room_to_more_important_work_begins_anew() 
     assert [name for name, _, _ in world.schedule().placed] == ["default/small.0"]
 
 
-def test_together_a_gangs_victims_are_no_more_than_a_disruption_budget_allows() -> None:
+def test_gang_victims_together_respect_the_disruption_budget() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("low", replicas=2, cpu_millicores=600, available_min=1))
     world.schedule()
@@ -211,7 +211,7 @@ def test_together_a_gangs_victims_are_no_more_than_a_disruption_budget_allows() 
     assert leaving(world) == []
 
 
-def test_one_of_a_gang_that_ended_is_placed_again_alone() -> None:
+def test_exited_gang_member_is_replaced_alone() -> None:
     world = World("a1", cpu=2000)
     world.submit(job("gang", replicas=3, cpu_millicores=500, gang=True))
     world.schedule()
@@ -242,7 +242,7 @@ def test_no_gang_is_ever_half_placed(gangs: list[tuple[int, int]], nodes: int, l
                 world.ends(f"default/g{done[0]}.{ordinal}", OK)
 
 
-def test_a_gang_that_no_plan_could_hold_is_refused() -> None:
+def test_gang_larger_than_a_plan_is_rejected() -> None:
     with pytest.raises(JobFileError, match="at most 256"):
         load_job('{"name": "g", "command": ["/bin/true"], "replicas": 257, "gang": true}', format="json")
 
@@ -272,9 +272,7 @@ def near_each_other(name: str, replicas: int, *, apart: str = "", **changes: Any
         (3, {"apart": "skerry/node"}),
     ],
 )
-def test_a_gang_that_has_to_be_in_one_rack_goes_where_all_of_it_has_room(
-    replicas: int, changes: dict[str, Any]
-) -> None:
+def test_single_rack_gang_goes_to_a_rack_that_fits_all_members(replicas: int, changes: dict[str, Any]) -> None:
     for name in "abcdefgh":  # each begins its search at another node
         world = in_racks(1, 2, 3, 2, 1)
         world.submit(near_each_other(name, replicas, **changes))
@@ -283,7 +281,7 @@ def test_a_gang_that_has_to_be_in_one_rack_goes_where_all_of_it_has_room(
 
 
 @pytest.mark.parametrize("replicas", [6, 8])
-def test_less_important_work_leaves_the_rack_in_which_a_gang_has_room_then(replicas: int) -> None:
+def test_single_rack_gang_preempts_in_a_rack_that_then_fits_it(replicas: int) -> None:
     for name in "abcdefgh":
         world = in_racks(1, 2, 1)
         world.submit(job("low", replicas=replicas, cpu_millicores=500))
@@ -297,7 +295,7 @@ def test_less_important_work_leaves_the_rack_in_which_a_gang_has_room_then(repli
         assert placed(world, name), name
 
 
-def test_a_gang_whose_members_have_to_be_apart_is_told_how_many_may_run() -> None:
+def test_anti_affine_gang_explanation_says_how_many_fit() -> None:
     world = in_racks(2, 2)
     apart = Neighbours(apart=(NeighbourTerm("rack", LabelSelector({"skerry/job": "gang"})),))
     world.submit(job("gang", replicas=3, gang=True, rules=Rules(neighbours=apart)))
@@ -306,14 +304,14 @@ def test_a_gang_whose_members_have_to_be_apart_is_told_how_many_may_run() -> Non
     assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
 
 
-def test_a_gang_that_has_to_be_in_one_rack_waits_for_the_first_node() -> None:
+def test_single_rack_gang_waits_for_the_first_node() -> None:
     world = World()
     world.submit(near_each_other("gang", 2))
     assert draft(world.state, world.now_ms).placements == ()
     assert explain(world.state, "default/gang", world.now_ms) is not None
 
 
-def test_a_gang_that_has_to_be_in_one_rack_is_told_how_many_have_room_there() -> None:
+def test_single_rack_gang_explanation_says_how_many_fit() -> None:
     world = in_racks(2, 2)
     world.submit(near_each_other("gang", 4, cpu_millicores=600))
     assert draft(world.state, world.now_ms).placements == ()
@@ -348,7 +346,7 @@ def test_a_gang_goes_to_the_smallest_preferred_domain_that_holds_it(replicas: in
         assert racks_taken(in_zones(), name, replicas) == set(racks.split()), name
 
 
-def test_a_preferred_domain_is_given_up_for_a_hard_rule_and_nobody_is_stopped_for_it() -> None:
+def test_preferred_domain_yields_to_hard_rules_and_causes_no_preemption() -> None:
     spread = [{"topologyKey": "rack", "labelSelector": {"matchLabels": {"skerry/job": "gang"}}}]
     assert len(racks_taken(in_zones(), "gang", 3, topologySpreadConstraints=spread)) == 3
     world = in_zones()
@@ -364,7 +362,7 @@ def test_more_members_join_a_gang_in_its_preferred_domain() -> None:
         assert world.shown(f"default/{name}.1")["node"].startswith(first), "though another rack holds both new ones"
 
 
-def test_gangs_leave_no_index_of_all_nodes_behind_each() -> None:
+def test_gangs_do_not_leak_per_node_indexes() -> None:
     world = in_racks(*[1] * 9, 2)
     drafter = Drafter(world.state)
     for number in range(8):

@@ -1,4 +1,4 @@
-"""What a replica keeps must not be walked by the garbage collector: each pause of a leader's is everybody's."""
+"""Long-lived state must not be tracked by Python's garbage collector, whose pauses stall the leader."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def walked() -> int:
     return len(gc.get_objects())
 
 
-def test_what_is_kept_of_jobs_allocations_and_changes_is_hardly_any_of_it() -> None:
+def test_jobs_allocations_and_events_add_few_gc_tracked_objects() -> None:
     world = World("a1", cpu=1 << 30, memory=1 << 50, pids=1 << 30)
     for number in range(JOBS):
         world.submit(job(f"job-{number}", replicas=REPLICAS))

@@ -1,4 +1,4 @@
-"""Jobs with GPUs: asked for in the job file, booked by device, told to the node, explained while they wait."""
+"""GPU jobs: parsing, allocation by device, assignment to the node, and explanations while pending."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from agents.settings import settings_from
 from cluster.config import load
 from cluster.errors import ConfigError
 from scheduler.commands import Plan, RegisterNode, SetNodeTaints, SubmitJob, version_of
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.explain import could_ever_fit, explain
 from scheduler.jobfile import JobFileError, resolve_object
 from scheduler.model import GPU_LABEL, Capacity, Gpus, Taint, TaintEffect
@@ -23,7 +23,7 @@ from tests.support.state_views import whole
 
 A100 = Gpus(4, "A100")
 SELECTOR = ((GPU_LABEL, "A100"),)
-CONFIG = {"agent.id": "a1", "agent.dir": "a", "agent.replicas": "127.0.0.1:1", "security.link_token": "t" * 16}
+CONFIG = {"agent.id": "a1", "agent.data_dir": "a", "agent.replicas": "127.0.0.1:1", "security.link_token": "t" * 16}
 
 
 def cluster(**gpus: int) -> World:
@@ -54,7 +54,7 @@ def test_other_amounts_of_gpus_are_refused_with_their_field(gpu: object) -> None
     assert caught.value.hint
 
 
-def test_shares_go_together_and_whole_gpus_are_had_alone() -> None:
+def test_fractional_gpus_share_a_device_and_whole_gpus_are_exclusive() -> None:
     world = cluster(a1=2)
     world.submit(job("half", gpu_thousandths=500, replicas=2))
     world.schedule()
@@ -78,11 +78,11 @@ def test_a_plan_that_would_overbook_a_device_is_refused_at_apply() -> None:
     assert not world.plan(first).refused
     (refusal,) = world.plan(second).refused
     assert refusal.code == "no-gpu"
-    assert "needs 0.7 GPU, free are 0.3" in refusal.reason
+    assert "needs 0.7 GPU, 0.3 free" in refusal.reason
     assert not draft(world.state, world.now_ms).placements
 
 
-def test_the_node_is_told_the_devices_and_the_workload_sees_them() -> None:
+def test_assignment_lists_the_devices_and_the_workload_sees_them() -> None:
     world = cluster(a1=4)
     world.submit(job("one", gpu_thousandths=1000))
     world.submit(job("two", gpu_thousandths=2000))
@@ -94,7 +94,7 @@ def test_the_node_is_told_the_devices_and_the_workload_sees_them() -> None:
     assert "CUDA_VISIBLE_DEVICES" not in told["default/none.0"]
 
 
-def test_a_waiting_job_is_told_what_is_missing_where() -> None:
+def test_pending_job_explains_which_node_lacks_what() -> None:
     world = cluster(a1=1, a2=2)
     world.register("a3")
     world.submit(job("most", gpu_thousandths=800, replicas=3))
@@ -124,7 +124,7 @@ def test_the_nearest_miss_is_the_node_that_lacks_least() -> None:
     assert found["nearest"]["node"] == "a2"
 
 
-def test_nobody_is_told_to_free_gpus_that_a_node_never_had() -> None:
+def test_explanation_does_not_suggest_freeing_gpus_on_a_node_without_any() -> None:
     world = World()
     world.register("plain")
     world.register("small", gpus=Gpus(2, "A100"))
@@ -143,7 +143,7 @@ def test_nobody_is_told_to_free_gpus_that_a_node_never_had() -> None:
     assert found["nearest"]["change"] == "add a node with 3 GPU, or request less"
 
 
-def test_what_no_node_could_ever_hold_is_said_at_once() -> None:
+def test_request_that_fits_no_node_is_reported_immediately() -> None:
     world = cluster(a1=2)
     world.submit(job("all", gpu_thousandths=2000))
     world.schedule()
@@ -155,7 +155,7 @@ def test_what_no_node_could_ever_hold_is_said_at_once() -> None:
     assert could_ever_fit(World("plain").state, job("never", gpu_thousandths=1)) is not None
 
 
-def test_a_node_with_fewer_gpus_keeps_what_runs_and_gets_no_more() -> None:
+def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:
     world = cluster(a1=2)
     world.submit(job("half", gpu_thousandths=500, replicas=4))
     world.schedule()
@@ -209,7 +209,7 @@ def test_devices_are_never_overbooked_whatever_comes_and_goes(seed: int) -> None
             check(world.state)
 
 
-def test_only_commands_with_gpus_need_a_program_that_knows_them() -> None:
+def test_only_commands_with_gpus_require_a_version_that_supports_them() -> None:
     node = RegisterNode("a1", "i", "b", Capacity(1, 1, 1), "full", "", "", 0)
     assert version_of(node) == 1
     assert version_of(RegisterNode("a1", "i", "b", Capacity(1, 1, 1), "full", "", "", 0, gpus=A100)) == 4

@@ -1,4 +1,4 @@
-"""A lock as its holder knows it: held from the send of a renewal, lost in time, asked for again in the same place."""
+"""The client side of a lock: expiry counted from the last renewal, and retries that keep the queue position."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_lock_is_lost_a_ttl_after_the_last_confirmed_renewal_was_sent() -> Non
     assert TTL_S + 2 <= run_virtually(main()) <= TTL_S + 2 + 1.01
 
 
-def test_a_renewed_lock_is_held_as_long_as_it_takes_and_can_be_taken_again() -> None:
+def test_renewed_lock_stays_held_and_can_be_reacquired() -> None:
     async def main() -> None:
         cluster = Cluster(takes_s=0.1)
         lock = cluster.lock()
@@ -88,11 +88,11 @@ def test_a_renewed_lock_is_held_as_long_as_it_takes_and_can_be_taken_again() -> 
     run_virtually(main())
 
 
-def test_a_lock_that_is_held_cannot_be_entered_again_through_the_same_object() -> None:
+def test_lock_is_not_reentrant() -> None:
     async def main() -> None:
         lock = Cluster().lock()
         async with lock:
-            with pytest.raises(LockBusy, match="this very object"):
+            with pytest.raises(LockBusy, match="already held by this object"):
                 await hold(lock, 1)
             await asyncio.sleep(3 * TTL_S)
             assert lock.left_s > 0
@@ -101,7 +101,7 @@ def test_a_lock_that_is_held_cannot_be_entered_again_through_the_same_object() -
     run_virtually(main())
 
 
-def test_who_waits_asks_again_under_the_same_number_and_gives_up_in_time() -> None:
+def test_waiter_retries_with_the_same_serial_and_times_out() -> None:
     async def main() -> None:
         patient = Cluster(waits=3)
         await hold(patient.lock(), 0)
@@ -115,7 +115,7 @@ def test_who_waits_asks_again_under_the_same_number_and_gives_up_in_time() -> No
     run_virtually(main())
 
 
-def test_who_lost_its_session_while_it_waited_begins_anew() -> None:
+def test_waiter_starts_over_after_losing_its_session() -> None:
     async def main() -> None:
         cluster = Cluster()
         cluster.expired = {"s1"}

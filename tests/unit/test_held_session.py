@@ -1,4 +1,4 @@
-"""A session as its replica holds it: what is news is told, also where the first try to make sure of it fails."""
+"""The replica's side of an agent session retries pushes and commits after failures."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Door:
         return 9
 
 
-def test_what_could_not_be_told_without_a_quorum_is_told_with_one() -> None:
+def test_desired_state_is_sent_once_the_quorum_returns() -> None:
     world, wire = World("a1"), Wire()
     world.submit(job())
     world.schedule()
@@ -75,7 +75,7 @@ class Log:
         return Applied(9, 1, StatusResult(index=9, node="a1", applied=len(command.reports)))
 
 
-def test_a_report_that_was_not_committed_is_not_acknowledged_until_it_is() -> None:
+def test_report_is_acknowledged_only_after_it_is_committed() -> None:
     wire, log = Wire(), Log()
 
     async def serve() -> None:
@@ -108,7 +108,7 @@ class Watched:
         return Applied(9, 1, StatusResult(index=9, node="a1", applied=len(command.reports)))
 
 
-def test_reports_of_many_sessions_go_to_the_log_together() -> None:
+def test_reports_of_many_sessions_are_committed_together() -> None:
     log, reports = Watched(), Pace(0.05)
 
     async def report(at_s: float) -> None:

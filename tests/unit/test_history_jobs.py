@@ -1,4 +1,4 @@
-"""From the calls that a trace tells to a history."""
+"""Extracting a history of job operations from a trace."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def told(*calls: tuple[str, float, str, str, dict[str, Any]]) -> Trace:
 OK = {"value": {"version": 1, "index": 7}}
 
 
-def test_a_request_told_by_caller_and_replica_and_asked_again_is_one_call() -> None:
+def test_retried_request_traced_by_client_and_replica_is_one_operation() -> None:
     (call,) = job_history(
         told(
             ("client", 1.0, "r", "invoke", {}),
@@ -38,7 +38,7 @@ def test_a_request_told_by_caller_and_replica_and_asked_again_is_one_call() -> N
     assert (call.key, call.called, call.returned, call.input, call.output) == ("default/a", 1.0, 4.2, "submit", (1, 7))
 
 
-def test_what_was_refused_everywhere_is_no_call_and_what_nobody_answered_is_open() -> None:
+def test_rejected_request_is_omitted_and_unanswered_request_is_indeterminate() -> None:
     refused = told(("client", 1.0, "r", "invoke", {}), ("client", 2.0, "r", "fail", {}))
     assert job_history(refused) == []
     for phases in (("invoke", "info"), ("invoke",), ("invoke", "fail", "invoke")):
@@ -46,7 +46,7 @@ def test_what_was_refused_everywhere_is_no_call_and_what_nobody_answered_is_open
         assert (call.called, call.returned, call.output) == (1.0, NEVER, UNKNOWN)
 
 
-def test_reads_that_nobody_answered_stale_reads_and_collected_jobs_are_left_out() -> None:
+def test_unanswered_reads_stale_reads_and_collected_jobs_are_omitted() -> None:
     read = {"op": "read"}
     assert job_history(told(("c", 1.0, "q", "invoke", read), ("c", 2.0, "q", "info", read))) == []
     stale = read | {"stale": True} | OK
@@ -57,7 +57,7 @@ def test_reads_that_nobody_answered_stale_reads_and_collected_jobs_are_left_out(
     assert job_history(Trace([*trace.events, gone])) == []
 
 
-def test_jobs_from_before_a_trace_that_begins_after_a_restore_are_left_out() -> None:
+def test_jobs_created_before_a_restore_are_omitted() -> None:
     trace = told(("c", 1.0, "r", "invoke", {}), ("c", 2.0, "r", "ok", OK))
     begun = Event(1, "n1", "y", 1, 0.5, "job", {"do": "submit", "job": "default/a", "version": 1})
 
@@ -69,7 +69,7 @@ def test_jobs_from_before_a_trace_that_begins_after_a_restore_are_left_out() -> 
     assert len(job_history(Trace([*trace.events, later(1)]))) == 1
 
 
-def test_a_change_of_an_expected_version_is_done_at_that_one_alone() -> None:
+def test_conditional_submit_applies_only_at_the_expected_version() -> None:
     def asked(
         at: float, request: str, version: int, **answer: Any
     ) -> list[tuple[str, float, str, str, dict[str, Any]]]:
@@ -83,7 +83,7 @@ def test_a_change_of_an_expected_version_is_done_at_that_one_alone() -> None:
     assert check_key(job_history(told(*first, *asked(1.5, "s", 1, value={"version": 2, "index": 8}))), Job()).ok
 
 
-def test_a_read_that_tells_no_index_sees_the_version_of_its_time_all_the_same() -> None:
+def test_read_without_an_index_must_still_return_the_current_version() -> None:
     write = [("c", 1.0, "r", "invoke", {}), ("c", 2.0, "r", "ok", OK)]
     for at, version, fine in ((0.5, 0, True), (1.5, 0, True), (1.5, 1, True), (2.5, 1, True), (2.5, 0, False)):
         read = [

@@ -1,4 +1,4 @@
-"""The search for an order, against every order tried, and what it says of histories that have none."""
+"""The linearizability checker, compared with brute force and on histories that are not linearizable."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", MODELS)
-def test_an_honest_history_of_many_calls_and_keys_has_an_order(kind: str) -> None:
+def test_large_valid_history_is_linearizable(kind: str) -> None:
     history = made_by_one_copy(Random(7), kind, 3_000, 10, keys=3, unanswered=0.01)
     outcomes = check(history, MODELS[kind])
     assert sorted(outcome.key for outcome in outcomes) == [0, 1, 2]
     assert all(outcome.ok for outcome in outcomes)
 
 
-def test_a_read_of_a_value_that_was_overwritten_before_is_named_with_what_came_before_it() -> None:
+def test_stale_read_is_reported_with_the_preceding_operations() -> None:
     history = [
         Operation("x", 1, 2, ("write", 1), None, "a"),
         Operation("x", 3, 4, ("write", 2), None, "b"),
@@ -59,7 +59,7 @@ def test_calls_that_touch_in_time_count_as_concurrent() -> None:
     assert check_key([write, later], Register(0)).ok is False
 
 
-def test_a_call_without_an_answer_may_take_effect_once_at_any_time_or_never() -> None:
+def test_indeterminate_operation_takes_effect_at_any_time_or_never() -> None:
     lost = Operation("x", 1, NEVER, ("write", 1), UNKNOWN)
     reads = [Operation("x", at, at + 0.5, ("read",), value) for at, value in ((2, 0), (3, 0), (4, 1), (5, 1))]
     assert check_key([lost, *reads], Register(0)).ok
@@ -68,7 +68,7 @@ def test_a_call_without_an_answer_may_take_effect_once_at_any_time_or_never() ->
     assert check_key([lost, *reads, back], Register(0)).ok is False
 
 
-def test_two_holders_of_a_lock_have_no_order_and_tokens_only_rise() -> None:
+def test_two_lock_holders_or_decreasing_tokens_are_not_linearizable() -> None:
     one, two = Operation("l", 1, 2, ("acquire", "a"), 5), Operation("l", 3, 4, ("acquire", "b"), 6)
     assert check_key([one, two], Lock()).ok is False
     free = Operation("l", 2.2, 2.5, ("release", "a", 5), True)
@@ -76,13 +76,13 @@ def test_two_holders_of_a_lock_have_no_order_and_tokens_only_rise() -> None:
     assert check_key([one, free, Operation("l", 3, 4, ("acquire", "b"), 5)], Lock()).ok is False
 
 
-def test_an_index_that_falls_between_two_reads_has_no_order() -> None:
+def test_decreasing_index_between_reads_is_not_linearizable() -> None:
     reads = [Operation("j", at, at + 0.5, "read", (0, index)) for at, index in ((1, 7), (2, 6))]
     assert check_key(reads, Job()).ok is False
     assert check_key([Operation("j", 1, 3, "read", (0, 7)), reads[1]], Job()).ok
 
 
-def test_a_search_without_budget_left_says_that_it_does_not_know() -> None:
+def test_exhausted_budget_gives_unknown() -> None:
     history = made_by_one_copy(Random(3), "register", 200, 8)
     outcome = check_key(history, Register(0), steps_max=50)
     assert (outcome.ok, outcome.steps) == (None, 50)

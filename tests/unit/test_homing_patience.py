@@ -1,4 +1,4 @@
-"""When an agent is sent to its node's owner: settled, owner there, few at a time, and seldom if in vain."""
+"""Redirecting agents to their shard's owner: delay, rate limit and backoff."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def owner_is_n2(node: str) -> str | None:
     return "n2"
 
 
-def test_a_session_is_sent_on_once_it_has_settled() -> None:
+def test_session_is_redirected_after_the_delay() -> None:
     patience, held = Patience(), {"a1": object()}
     assert patience.due(held, owner_is_n2, ["n2"], 100.0) == []
     assert patience.due(held, owner_is_n2, ["n2"], 99.9 + SETTLED_S) == []
     assert patience.due(held, owner_is_n2, ["n2"], 100.0 + SETTLED_S) == [("a1", "n2")]
 
 
-def test_nobody_is_sent_to_an_owner_that_is_not_there_or_to_nobody() -> None:
+def test_no_redirect_to_a_missing_or_unreachable_owner() -> None:
     patience, held = Patience(), {"a1": object()}
     for now_s in (0.0, 20.0, 40.0):
         assert patience.due(held, owner_is_n2, ["n3"], now_s) == []
@@ -31,7 +31,7 @@ def test_nobody_is_sent_to_an_owner_that_is_not_there_or_to_nobody() -> None:
     assert patience.due(held, owner_is_n2, ["n2"], 41.0) == [("a1", "n2")]
 
 
-def test_an_agent_that_comes_back_is_asked_again_after_twice_the_time_up_to_a_bound() -> None:
+def test_returning_agent_is_redirected_with_capped_exponential_backoff() -> None:
     patience, now_s, waits = Patience(), 0.0, []
     for _ in range(9):
         held = {"a1": object()}
@@ -44,10 +44,12 @@ def test_an_agent_that_comes_back_is_asked_again_after_twice_the_time_up_to_a_bo
     assert waits[-1] == SETTLED_S_MAX
     held = {"a1": object()}
     patience.due(held, lambda node: "n3", ["n3"], now_s)
-    assert patience.due(held, lambda node: "n3", ["n3"], now_s + SETTLED_S) == [("a1", "n3")], "another owner, anew"
+    assert patience.due(held, lambda node: "n3", ["n3"], now_s + SETTLED_S) == [("a1", "n3")], (
+        "a new owner resets the backoff"
+    )
 
 
-def test_a_great_arc_moves_a_few_at_a_time() -> None:
+def test_large_shard_is_redirected_in_batches() -> None:
     patience, held = Patience(), {f"a{number}": object() for number in range(120)}
     patience.due(held, owner_is_n2, ["n2"], 0.0)
     moved = []
@@ -82,7 +84,7 @@ def test_the_goodbye_names_the_owner() -> None:
     run_virtually(main())
 
 
-def test_one_agent_is_sent_on_after_the_other() -> None:
+def test_redirects_are_spaced_out() -> None:
     ended_s: list[float] = []
 
     class Session:
@@ -103,7 +105,7 @@ def test_one_agent_is_sent_on_after_the_other() -> None:
     assert min(after - at for at, after in pairwise(ended_s)) > 0.01
 
 
-def test_an_agent_dials_the_owner_it_was_sent_to_next_and_then_goes_on_as_ever() -> None:
+def test_agent_tries_the_owner_first_after_a_redirect() -> None:
     addresses = ("h1:1", "h2:1", "h3:1")
     rotation = Rotation(addresses, SeededDice(3))
     met = {}
@@ -118,7 +120,7 @@ def test_an_agent_dials_the_owner_it_was_sent_to_next_and_then_goes_on_as_ever()
     assert rotation.address != met["z"]
 
 
-def test_an_agent_that_never_met_its_owner_tries_where_no_other_replica_answered() -> None:
+def test_agent_with_unknown_owner_address_tries_unidentified_addresses() -> None:
     rotation = Rotation(("h1:1", "h2:1", "h3:1"), SeededDice(4))
     seen = []
     for name in ("x", "y"):

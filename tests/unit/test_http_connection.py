@@ -1,4 +1,4 @@
-"""Requests over one connection, however their bytes are cut."""
+"""HTTP requests on one connection: pipelining, fragmentation, timeouts and disconnects."""
 
 from __future__ import annotations
 
@@ -155,7 +155,7 @@ def answers(got: bytes) -> list[tuple[int, bytes]]:
 
 @pytest.mark.parametrize("size", [1, 2, 5, 23, len(WHOLE), len(WHOLE) + 9, 10_000])
 @pytest.mark.parametrize("first", [WHOLE, CHUNKED, GET % 6, STREAM])
-async def test_requests_are_answered_in_order_wherever_their_bytes_are_cut(first: bytes, size: int) -> None:
+async def test_responses_are_ordered_however_requests_are_fragmented(first: bytes, size: int) -> None:
     served = Served()
     wire = served.connect()
     sent = first + WHOLE + GET % 1 + WHOLE + STREAM + GET % 2 + CHUNKED + WHOLE + GET % 3
@@ -170,7 +170,7 @@ async def test_requests_are_answered_in_order_wherever_their_bytes_are_cut(first
 
 
 @pytest.mark.parametrize("first", [WHOLE, GET % 0, STREAM])
-async def test_what_comes_before_the_answer_waits_for_it(first: bytes) -> None:
+async def test_pipelined_request_waits_for_the_previous_response(first: bytes) -> None:
     served = Served()
     served.hold.clear()
     wire = served.connect()
@@ -203,7 +203,7 @@ async def test_the_last_request_of_a_connection_ends_it() -> None:
     assert wire.ended
 
 
-async def test_a_call_is_finished_though_its_client_has_gone() -> None:
+async def test_handler_finishes_after_its_client_disconnects() -> None:
     served = Served()
     served.hold.clear()
     wire = served.connect()
@@ -218,7 +218,7 @@ async def test_a_call_is_finished_though_its_client_has_gone() -> None:
 
 
 @pytest.mark.parametrize("in_time", [True, False])
-async def test_closing_a_port_lets_answers_be_finished_but_not_for_ever(in_time: bool) -> None:
+async def test_closing_a_port_gives_responses_a_bounded_time_to_finish(in_time: bool) -> None:
     served = Served()
     served.hold.clear()
     wire = served.connect()
@@ -233,7 +233,7 @@ async def test_closing_a_port_lets_answers_be_finished_but_not_for_ever(in_time:
     assert wire.ended
 
 
-async def test_who_does_not_take_an_answer_gets_no_other() -> None:
+async def test_client_that_does_not_read_gets_no_further_responses() -> None:
     served = Served()
     wire = served.connect()
     wire.protocol.pause_writing()
@@ -247,7 +247,7 @@ async def test_who_does_not_take_an_answer_gets_no_other() -> None:
     assert len(answers(wire.got)) == 2
 
 
-async def test_idle_connections_are_cut_and_those_that_wait_for_an_answer_are_not() -> None:
+async def test_idle_connections_are_closed_but_active_ones_are_not() -> None:
     served = Served(ListenLimits(idle_timeout_s=0.1))
     await served.listener.start("127.0.0.1:0", "k")
     idle, waiting = served.connect(), served.connect()
@@ -319,7 +319,7 @@ ODD = {
 }
 
 
-async def test_an_answer_that_breaks_off_ends_its_connection() -> None:
+async def test_failed_streamed_response_closes_the_connection() -> None:
     wire = Served().connect()
     wire.send(get(b"/broken"))
     await turns()
@@ -336,7 +336,7 @@ async def test_a_client_that_leaves_in_the_middle_of_its_body_is_no_error(caplog
     assert not caplog.records
 
 
-async def test_a_client_that_asks_first_is_told_to_send_its_body() -> None:
+async def test_expect_100_continue_is_honoured() -> None:
     wire = Served().connect()
     wire.send(put(LENGTH + b"Expect: 100-continue\r\n", b""))
     await turns()
@@ -347,7 +347,7 @@ async def test_a_client_that_asks_first_is_told_to_send_its_body() -> None:
 
 
 @pytest.mark.parametrize("coding", [b"gzip", b"br"])
-async def test_a_compressed_body_is_refused_and_nobody_unpacks_it(coding: bytes) -> None:
+async def test_compressed_body_is_rejected_without_decompression(coding: bytes) -> None:
     packed = gzip.compress(b" " * 1_000_000)
     wire = Served().connect()
     with patch("zlib.decompressobj", side_effect=AssertionError("nobody asked for a token yet")):

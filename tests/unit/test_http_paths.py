@@ -1,4 +1,4 @@
-"""Which row of the table a path belongs to."""
+"""Matching paths against route templates."""
 
 from __future__ import annotations
 
@@ -45,6 +45,6 @@ def test_methods_of_one_path_are_found_together(paths):
     assert paths.find("/v1/jobs").by_method == {"GET": "list", "POST": "submit"}
 
 
-def test_a_row_cannot_be_in_the_table_twice(paths):
+def test_duplicate_route_is_rejected(paths):
     with pytest.raises(AssertionError, match="twice"):
         paths.add("/v1/jobs", "GET", "again")

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from scheduler import commands, defragmenting
-from scheduler.engine import Drafter
+from scheduler.engine.drafts import Drafter
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import JobFileError
 from scheduler.explain import could_ever_fit, explain
@@ -163,9 +163,9 @@ def exercise(world: World, planner: Drafter, spec: ResolvedJob) -> bool:
     if not result.ok:
         assert result.code == "over-quota", result.message
         return False
-    if spec.timetable != ONCE:
-        last_ms(spec.timetable, world.now_ms)
-        due_ms = next_ms(spec.timetable, world.now_ms)
+    if spec.cron != ONCE:
+        last_ms(spec.cron, world.now_ms)
+        due_ms = next_ms(spec.cron, world.now_ms)
         assert world.apply(commands.StartRuns((commands.Run(result.job, result.version, due_ms),), world.now_ms)).ok
     placed = False
     for takes in (lambda job: job == result.job, None):

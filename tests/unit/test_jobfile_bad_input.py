@@ -1,4 +1,4 @@
-"""Every bad job file is refused with code bad-job, the field, and what to do."""
+"""Every invalid job file is rejected with code bad-job, the field and a hint."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ BAD: list[Case] = [
     (
         fields(affinity={"podAffinity": {REQUIRED: [{"topologyKey": "z", "namespaces": ["No Name"]}]}}),
         f"affinity.podAffinity.{REQUIRED}[0].namespaces[0]",
-        "small letters",
+        "lowercase letters",
     ),
     *(
         (
@@ -234,7 +234,7 @@ BAD: list[Case] = [
     (amounts("requests", memory="9Ei"), "resources.requests.memory", "64Mi"),
     (amounts("limits", memory="-64Mi"), "resources.limits.memory", "64Mi"),
     (amounts("limits", memory={"Mi": 64}), "resources.limits.memory", "64Mi"),
-    (amounts("requests", fpga=1), "resources.requests.fpga", "and named resources such as example.com/fpga"),
+    (amounts("requests", fpga=1), "resources.requests.fpga", "and extended resources such as example.com/fpga"),
     (amounts("limits", memorry="64Mi"), "resources.limits.memorry", "did you mean memory?"),
     (amounts("requests", pids=0), "resources.requests.pids", "whole number"),
     (amounts("requests", pids="10"), "resources.requests.pids", "whole number"),
@@ -390,13 +390,13 @@ def test_a_file_past_the_size_limit_is_refused_before_it_is_read(format: str) ->
         load_job(b" " * (JOB_FILE_BYTES_MAX + 1), format=format)
 
 
-def test_bytes_that_are_no_utf8_are_refused() -> None:
+def test_invalid_utf8_is_rejected() -> None:
     with pytest.raises(JobFileError, match="UTF-8 at byte 6"):
         load_job(b"name: \xff", format="yaml")
 
 
 @pytest.mark.parametrize("name", ["job", "job.txt", "job.yaml.bak"])
-def test_an_unknown_file_ending_is_refused(name: str) -> None:
+def test_unknown_file_extension_is_rejected(name: str) -> None:
     with pytest.raises(JobFileError) as caught:
         parse_job("name: web\ncommand: [x]", name=name)
     assert ".toml" in caught.value.hint
@@ -411,14 +411,14 @@ def test_an_unknown_file_ending_is_refused(name: str) -> None:
     ],
     ids=["command", "tolerations", "requests"],
 )
-def test_far_too_much_of_anything_is_refused_unread(much: dict[str, Any]) -> None:
+def test_oversized_collections_are_rejected_early(much: dict[str, Any]) -> None:
     with patch("scheduler.jobtext._check_text") as read, pytest.raises(JobFileError):
         job_from_object(fields(**much))
     assert read.call_count < 100, "a replica reads jobs while everybody waits"
 
 
 @pytest.mark.parametrize("value", [None, 3, "x", [], True])
-def test_what_is_no_object_is_no_job(value: object) -> None:
+def test_non_object_is_rejected(value: object) -> None:
     with pytest.raises(JobFileError):
         job_from_object(value)
 
@@ -454,7 +454,7 @@ def in_terms(*terms: dict[str, Any]) -> dict[str, Any]:
         (on_nodes("disk In a,b", "disk NotIn b,a"), TERM, "label disk"),
         (on_nodes("zone Exists", "disk In a", "disk In b"), TERM, "label disk"),
         (on_nodes("cores Gt 5", "cores Lt 6"), TERM, "label cores"),
-        (in_terms({"matchFields": rows("metadata.name In a1", "metadata.name In a2")}), TERM, "of metadata.name"),
+        (in_terms({"matchFields": rows("metadata.name In a1", "metadata.name In a2")}), TERM, "on metadata.name"),
         (
             {"nodeSelector": {"disk": "hdd"},
              **in_terms({"matchExpressions": rows("disk In ssd")}, {"matchExpressions": rows("disk In nvme")})},
@@ -475,11 +475,11 @@ def in_terms(*terms: dict[str, Any]) -> dict[str, Any]:
         ),
         (
             {"affinity": {"podAffinity": NEAR_WEB, "podAntiAffinity": NEAR_WEB}},
-            f"affinity.podAffinity.{REQUIRED}[0]", "in podAntiAffinity too",
+            f"affinity.podAffinity.{REQUIRED}[0]", "also appears in podAntiAffinity",
         ),
     ],
 )  # fmt: skip
-def test_what_contradicts_itself_is_refused_where_it_does(job: dict[str, Any], field: str, reason: str) -> None:
+def test_contradictory_rules_are_rejected_with_their_field(job: dict[str, Any], field: str, reason: str) -> None:
     with pytest.raises(JobFileError, match=reason) as caught:
         resolve_object(fields(**job))
     assert caught.value.details["field"] == field
@@ -489,11 +489,11 @@ def test_what_contradicts_itself_is_refused_where_it_does(job: dict[str, Any], f
 @pytest.mark.parametrize(
     "asked", [("disk NotIn a", "disk DoesNotExist"), ("cores Gt 5", "cores Lt 7"), ("disk In a,b", "disk NotIn a")]
 )
-def test_what_some_node_could_meet_is_taken(asked: tuple[str, ...]) -> None:
+def test_satisfiable_rules_are_accepted(asked: tuple[str, ...]) -> None:
     assert resolve_object(fields(**on_nodes(*asked))).rules.node_terms
 
 
-def test_one_term_that_some_node_could_meet_is_enough() -> None:
+def test_one_satisfiable_term_is_enough() -> None:
     terms = [{"matchExpressions": rows(f"zone In {zone}")} for zone in "abc"]
     assert len(resolve_object(fields(nodeSelector={"zone": "b"}, **in_terms(*terms))).rules.node_terms or ()) == 3
 
@@ -520,7 +520,7 @@ def test_any_text_is_a_job_or_a_job_file_error(text: str, format: str) -> None:
         assert load_job(text, format=format).workload.command
 
 
-def test_what_is_wrong_in_yaml_is_said_with_its_place_alone() -> None:
+def test_yaml_error_gives_only_the_problem_and_position() -> None:
     with pytest.raises(JobFileError) as refused:
         parse_job("name: web\n  kind: service\n", name="web.yaml")
-    assert refused.value.message == "this is no YAML: mapping values are not allowed here (at line 2, column 7)"
+    assert refused.value.message == "this is not valid YAML: mapping values are not allowed here (at line 2, column 7)"

@@ -1,4 +1,4 @@
-"""Good job files in every format, and the defaults that fill them."""
+"""Valid job files in every format, and their defaults."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def resolved(**fields: object) -> ResolvedJob:
 
 
 @pytest.mark.parametrize(("name", "text"), [("a.toml", TOML), ("b.yaml", YAML), ("c.YML", YAML), ("d.json", JSON)])
-def test_the_three_formats_say_the_same_job(name: str, text: str) -> None:
+def test_all_three_formats_give_the_same_job(name: str, text: str) -> None:
     job = load_job(text, name=name)
     assert (job.workload.namespace, job.workload.job, job.replicas) == ("shop", "web", 3)
     assert (job.cpu_millicores, job.memory_bytes, job.pids) == (250, 64 * MIB, 64)
@@ -72,28 +72,28 @@ def test_the_three_formats_say_the_same_job(name: str, text: str) -> None:
     assert job.workload.ports == (("http", 8080),)
     assert (job.restart_policy, job.backoff_limit) == ("OnFailure", 2)
     assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.env) == (9, "stop", {"LEVEL": "3"})
-    assert job.workload.run_s_max == 60
+    assert job.workload.active_deadline_s == 60
 
 
-def test_the_format_said_goes_before_the_ending() -> None:
+def test_explicit_format_overrides_the_extension() -> None:
     assert parse_job(JSON, name="job.toml", format="JSON").name == "web"
 
 
 @pytest.mark.parametrize("text", [TOML, YAML, JSON, "# a=b\n\n" + YAML, "# a: b\n" + TOML])
-def test_without_a_name_the_text_tells_its_format(text: str) -> None:
+def test_format_is_detected_without_a_file_name(text: str) -> None:
     assert parse_job(text).name == "web"
 
 
-def test_a_byte_order_mark_is_read_over() -> None:
+def test_byte_order_mark_is_ignored() -> None:
     assert parse_job(b"\xef\xbb\xbf" + JSON.encode(), name="a.json").name == "web"
 
 
-def test_without_resources_a_job_books_the_documented_defaults() -> None:
+def test_job_without_resources_requests_the_documented_defaults() -> None:
     job = resolved()
     assert (job.cpu_millicores, job.memory_bytes, job.pids) == (100, 64 * MIB, 64)
     assert job.workload.limits == Limits(0, 0, 512)
     assert (job.replicas, job.workload.kind, job.workload.namespace) == (1, "service", "default")
-    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.run_s_max) == (5, "keep", 0)
+    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.active_deadline_s) == (5, "keep", 0)
 
 
 def test_requests_default_to_the_limits() -> None:
@@ -136,7 +136,7 @@ def test_a_yaml_date_stays_text() -> None:
     assert job.workload.command == ("echo", "2026-01-02")
 
 
-def test_where_a_job_may_go_and_how_urgent_it_is() -> None:
+def test_selector_tolerations_and_priority_are_resolved() -> None:
     job = resolved(
         priority=-3,
         nodeSelector={"zone": "b", "disk": "ssd"},
@@ -151,7 +151,7 @@ def test_where_a_job_may_go_and_how_urgent_it_is() -> None:
     assert (plain.priority, plain.node_selector, plain.tolerations) == (0, (), ())
 
 
-def test_what_an_allocation_takes_is_listed_by_resource() -> None:
+def test_requests_are_listed_by_resource() -> None:
     asked = {"requests": {"cpu": "250m", "memory": "1Gi", "pids": 7, "gpu": "0.5"}, "limits": {"cpu": 4}}
     assert booked(resolved(resources=asked)) == {"cpu": 250, "memory": 1 << 30, "pids": 7, "gpu": 500}
     assert booked(resolved()) == {"cpu": 100, "memory": 64 * MIB, "pids": 64}

@@ -31,13 +31,11 @@ class Client:
         return {"members": [{"id": "n1", "address": "192.0.2.1:7100"}, {"id": "n4", "address": "192.0.2.4:7100"}]}
 
 
-async def test_who_waits_for_the_cluster_to_answer_says_so_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_waiting_for_the_cluster_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(joining, "Client", Client)
     flags = {
         "replica.id": "n4",
-        "replica.dir": str(tmp_path / "n4"),
+        "replica.data_dir": str(tmp_path / "n4"),
         "replica.listen_links": "192.0.2.4:7100",
         "replica.join": "192.0.2.1:7200",
         "security.api_token": "a-token-for-tests",

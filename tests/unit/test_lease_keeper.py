@@ -1,4 +1,4 @@
-"""The leader's keeper of leases: what is confirmed, what is withheld, what is proposed."""
+"""The leader's node lease manager: granting and withholding renewals, and declaring nodes lost."""
 
 from __future__ import annotations
 
@@ -44,6 +44,8 @@ class Trace:
 class Quiet:
     def warning(self, event: str, **fields: Any) -> None:
         """Nobody reads."""
+
+    info = error = warning
 
 
 class Committed:
@@ -163,7 +165,7 @@ async def test_restart_is_admitted_at_once_and_reboot_after_half_a_lease_without
         bench.keeper.check_registration(second_agent(boot="b2"))
 
 
-async def test_who_does_not_reign_grants_nothing() -> None:
+async def test_non_leader_grants_nothing() -> None:
     bench = Bench("a1")
     with pytest.raises(NotLeader):
         await bench.renew()
@@ -207,7 +209,7 @@ async def test_a_silent_node_is_declared_lost_and_has_to_register() -> None:
     assert done == ["lost", "refused", "confirm"]
 
 
-async def test_the_trace_tells_what_a_loss_waited_for_and_what_a_round_confirmed() -> None:
+async def test_losses_and_confirmations_are_traced() -> None:
     bench = Bench("a1")
     async with bench.reign():
         await bench.renew(number=7)
@@ -227,7 +229,7 @@ async def test_the_trace_tells_what_a_loss_waited_for_and_what_a_round_confirmed
     assert confirm["term"] == lost["term"]
 
 
-async def test_the_nodes_largest_stop_grace_is_waited_for_and_only_of_stop_workloads() -> None:
+async def test_loss_waits_for_the_longest_grace_of_fenced_workloads() -> None:
     bench = Bench("a1")
     for name, grace_s, on_disconnect in (("slow", 2, "stop"), ("slower", 60, "keep")):
         bench.world.submit(job(name, grace_s=grace_s, on_disconnect=on_disconnect))
@@ -274,7 +276,7 @@ async def test_a_refused_loss_lets_the_node_renew_again() -> None:
         bench.log.clear()
         bench.pass_ms(200)
         await bench.until(lambda: bench.proposed)
-        bench.world.register("a1", cpu=8000)  # registered anew before the loss is applied
+        bench.world.register("a1", cpu=8000)  # registered again before the loss is applied
         bench.log.set()
         bench.keeper.applied(bench.world.state.index)
         async with asyncio.timeout(WAIT_S):
@@ -305,7 +307,7 @@ async def test_a_storm_pauses_and_alerts_and_ends() -> None:
     assert [fields["do"] for kind, fields in bench.trace.events if kind == "lease"].count("storm") == 1
 
 
-async def test_a_new_sandboxer_is_settled_when_the_former_ones_lease_is_over() -> None:
+async def test_new_sandboxer_is_schedulable_after_the_previous_lease_expires() -> None:
     bench = Bench("a1")
     bench.world.submit(job(on_disconnect="stop", grace_s=0))
     bench.world.schedule()
@@ -320,7 +322,7 @@ async def test_a_new_sandboxer_is_settled_when_the_former_ones_lease_is_over() -
         await bench.until(lambda: bench.world.state.registration("a1").settled)  # type: ignore[union-attr]
 
 
-async def test_renewals_go_to_whoever_leads_and_fail_where_nobody_does() -> None:
+async def test_renewals_are_forwarded_to_the_leader_and_fail_without_one() -> None:
     bench = Bench("a1")
     leader: list[str | None] = ["n1"]
     renewals = Renewals(node="n1", leader=lambda: leader[0], peers=Unreachable(), keeper=bench.keeper)
@@ -342,7 +344,7 @@ class Unreachable:
         raise NotLeader(f"{to} is not there", leader=None)
 
 
-async def test_a_node_that_flaps_is_the_last_choice_until_it_is_steady_also_under_the_next_leader() -> None:
+async def test_flapping_node_stays_tainted_until_stable_across_leader_changes() -> None:
     bench = Bench("a1")
     world, entries = bench.world, bench.world.state.books.nodes.entries
     async with bench.reign():
@@ -363,7 +365,7 @@ async def test_a_node_that_flaps_is_the_last_choice_until_it_is_steady_also_unde
         await bench.until(lambda: entries[0].given_taints == ())
 
 
-def test_rare_losses_are_no_flapping_and_each_loss_prolongs_it() -> None:
+def test_rare_losses_are_not_flapping_and_each_loss_extends_the_taint() -> None:
     flaps = Flaps(0)
     assert not any(flaps.lost("a1", number * WINDOW_NS // 2) for number in range(5))
     assert flaps.lost("a1", 2 * WINDOW_NS + 1)

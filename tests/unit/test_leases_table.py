@@ -1,4 +1,4 @@
-"""The leader's table of leases: what it must never do, whatever the clocks and the network are like."""
+"""Safety of the lease table under clock drift, network delays and elections."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_no_node_is_declared_lost_while_a_workload_of_its_lease_may_run(
 # --- one rule a test ------------------------------------------------------------------------------
 
 
-def test_a_node_is_lost_lease_drift_grace_and_delta_after_its_last_renewal() -> None:
+def test_node_is_lost_after_lease_drift_grace_and_margin() -> None:
     made = table()
     made.receive("a1", "inc", 3, 5 * S)
     grace = 4 * S
@@ -123,14 +123,14 @@ def test_an_allowance_shorter_than_the_lease_does_not_shorten_it() -> None:
     assert lost(made, 10 * S) == ["a1"]
 
 
-def test_a_node_that_registers_counts_from_then_on() -> None:
+def test_lease_starts_at_registration() -> None:
     made = table(nodes=0)
     made.registered(NODE, 50 * S)
     assert lost(made, 60 * S) == []
     assert lost(made, 61 * S) == ["a1"]
 
 
-def test_once_its_loss_is_proposed_a_nodes_renewals_are_refused_and_those_in_flight_withheld() -> None:
+def test_proposed_loss_blocks_new_and_in_flight_renewals() -> None:
     made = table()
     assert made.receive("a1", "inc", 1, 0)
     [overdue] = made.judge(30 * S, no_grace).lost
@@ -143,7 +143,7 @@ def test_once_its_loss_is_proposed_a_nodes_renewals_are_refused_and_those_in_fli
     assert made.confirms("a1", "inc") == NODE
 
 
-def test_a_node_that_is_lost_and_back_before_the_leader_looks_renews_and_can_be_lost_again() -> None:
+def test_node_that_returns_before_the_next_check_can_renew_and_be_lost_again() -> None:
     made = table()
     (overdue,) = made.judge(20 * S, no_grace).lost
     made.propose(overdue, 20 * S)
@@ -153,7 +153,7 @@ def test_a_node_that_is_lost_and_back_before_the_leader_looks_renews_and_can_be_
     assert lost(made, 40 * S) == ["a1"]
 
 
-def test_the_registration_whose_loss_is_proposed_does_not_lift_it() -> None:
+def test_same_registration_does_not_cancel_a_proposed_loss() -> None:
     made = table()
     (overdue,) = made.judge(20 * S, no_grace).lost
     made.propose(overdue, 20 * S)
@@ -165,10 +165,10 @@ def test_another_incarnation_neither_renews_nor_is_confirmed() -> None:
     made = table()
     assert not made.receive("a1", "other", 1, 5 * S)
     assert made.confirms("a1", "other") is None
-    assert lost(made, 16 * S) == ["a1"], "its renewals prolong nothing"
+    assert lost(made, 16 * S) == ["a1"], "its renewals extend nothing"
 
 
-def test_a_round_that_began_for_the_former_incarnation_confirms_nothing_to_the_next() -> None:
+def test_round_for_the_previous_incarnation_does_not_confirm_the_next() -> None:
     made = table()
     assert made.receive("a1", "inc", 1, 5 * S)
     made.registered(Registered("a1", "next", 9), 6 * S)
@@ -183,7 +183,7 @@ def test_the_former_incarnations_lease_runs_out_before_its_node_is_settled() -> 
     assert made.settled_at_ns("a1", 0) == 5 * S + RULES.horizon_ns(10 * S, 0)
 
 
-def test_a_lease_that_nobody_here_saw_renewed_counts_from_the_election_with_its_allowance() -> None:
+def test_inherited_lease_counts_from_the_election_plus_allowance() -> None:
     made = table()
     made.registered(Registered("a1", "next", 9), 6 * S)
     assert made.settled_at_ns("a1", 0) == RULES.horizon_ns(15 * S, 0)
@@ -198,7 +198,7 @@ def test_a_lost_node_has_no_lease_until_it_registers_again() -> None:
 
 
 @pytest.mark.parametrize(("silent", "of", "declared"), [(3, 4, 3), (4, 4, 0), (4, 20, 4), (5, 20, 0), (20, 100, 20)])
-def test_more_than_three_and_a_fifth_at_once_is_a_storm(silent: int, of: int, declared: int) -> None:
+def test_losing_over_three_nodes_and_twenty_percent_pauses_detection(silent: int, of: int, declared: int) -> None:
     made = table(nodes=of)
     for number in range(silent, of):
         made.receive(f"a{number + 1}", "inc", 1, 29 * S)
@@ -234,7 +234,7 @@ def test_those_declared_within_the_minute_count_towards_a_storm() -> None:
     assert made.judge(23 * S, no_grace).paused, "the fourth of ten within a minute"
 
 
-def test_looking_costs_as_much_as_there_are_silent_nodes() -> None:
+def test_expiry_check_visits_only_silent_nodes() -> None:
     made = table(nodes=1000)
     for number in range(1000):
         made.receive(f"a{number + 1}", "inc", 1, 20 * S)

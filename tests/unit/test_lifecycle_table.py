@@ -1,4 +1,4 @@
-"""The tables of attempts and jobs."""
+"""Attempt state transitions, restart policy and job states."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ def test_every_state_is_live_or_ended() -> None:
 
 
 @pytest.mark.parametrize("state", ENDED)
-def test_nothing_happens_to_an_ended_attempt(state: AllocationState) -> None:
+def test_terminal_states_have_no_transitions(state: AllocationState) -> None:
     assert [next_state(state, happening) for happening in Happening] == [None] * len(Happening)
 
 
 @pytest.mark.parametrize(("state", "happening"), list(itertools.product(LIVE, Happening)))
-def test_a_live_attempt_has_an_answer_to_everything(state: AllocationState, happening: Happening) -> None:
+def test_live_states_handle_every_event(state: AllocationState, happening: Happening) -> None:
     assert next_state(state, happening) is TRANSITIONS[state, happening]
 
 
-def test_an_ordered_stop_is_never_taken_back() -> None:
+def test_ordered_stop_is_never_reverted() -> None:
     after = {next_state(S.STOPPING, happening) for happening in Happening}
     assert after == {S.STOPPING, S.STOPPED, S.LOST, S.UNKNOWN}  # unknown keeps its `stop_index`: AttemptTable.standing
 
@@ -117,7 +117,7 @@ def test_the_back_off_doubles_from_one_second_to_thirty() -> None:
         ({"replicas": 0, "live": 1}, JobState.STOPPING),
     ],
 )
-def test_a_job_has_one_word_for_its_counts(counts: dict[str, int], word: JobState) -> None:
+def test_job_state_is_derived_from_its_counts(counts: dict[str, int], word: JobState) -> None:
     values = {
         "replicas": 3,
         "live": 0,

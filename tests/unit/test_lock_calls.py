@@ -1,4 +1,4 @@
-"""What a replica answers to who asks for a lock."""
+"""The fencing tokens that a replica returns for lock requests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class JoiningReplica:
         return LockResult(index=70, lock=lock, outcome="held", token=70)
 
 
-async def test_a_token_of_a_replica_that_joins_is_above_all_before() -> None:
+async def test_token_from_a_joining_replica_exceeds_all_earlier_tokens() -> None:
     call: Any = SimpleNamespace(path={"lock": "db"}, body=AcquireCall("s", 1))
     services: Any = JoiningReplica()
     assert (await Clients(services).acquire(call))["token"] == "3:70"

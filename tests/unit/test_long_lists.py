@@ -1,4 +1,4 @@
-"""Lists of any length: others have the event loop in between, and the state may go on."""
+"""Long API lists yield to the event loop and tolerate state changes while they are built."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int
 
 
 @pytest.mark.parametrize("ask", [lambda of, call: Nodes(of).ls(call), lambda of, call: Status(of).show(call)])
-def test_others_have_their_turns_while_nodes_are_listed(ask: Callable[..., Any]) -> None:
+def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
     names = [f"a{number:04}" for number in range(PARTS * PART)]
     turns: list[int] = []
     services = _services(World(*names))
@@ -55,7 +55,7 @@ def test_others_have_their_turns_while_nodes_are_listed(ask: Callable[..., Any])
     assert len(turns) > PARTS
 
 
-def test_a_job_that_is_gone_by_its_turn_is_left_out() -> None:
+def test_job_removed_during_a_listing_is_omitted() -> None:
     world = World("a1")
     names = [f"j{number:04}" for number in range(PARTS * PART)]
     for name in names:
@@ -80,7 +80,7 @@ def test_a_job_that_is_gone_by_its_turn_is_left_out() -> None:
         (JobsQuery(namespace="c"), []),
     ],
 )
-def test_some_of_the_jobs_are_listed(query: JobsQuery, names: list[str]) -> None:
+def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
     world = World("a1")
     for name in ("b/web", "b/api", "a/web", "aa/web"):
         namespace, _, of = name.partition("/")
@@ -90,7 +90,7 @@ def test_some_of_the_jobs_are_listed(query: JobsQuery, names: list[str]) -> None
     assert [each["job"] for each in answer["jobs"]] == names
 
 
-def test_few_allocations_are_counted_as_many_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_and_large_jobs_count_allocations_the_same_way(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World("a1", "a2")
     for replicas in (1, 2, 3):
         for kind in ("batch", "service"):

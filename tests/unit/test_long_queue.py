@@ -1,4 +1,4 @@
-"""A long queue: who fits nowhere makes way, and is looked at again as soon as something may help."""
+"""In a long queue, unschedulable jobs are blocked and requeued when the cluster changes."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import pytest
 
 from scheduler import commands
 from scheduler import placing as placing_module
-from scheduler.engine import Drafter, drafting, drafts
-from scheduler.engine.aside import LINE_MAX, Aside
+from scheduler.engine import drafting, drafts
+from scheduler.engine.aside import LONG_QUEUE_JOBS, Aside
+from scheduler.engine.drafts import Drafter
 from scheduler.engine.turn import Turn
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules
 from scheduler.placing import Placing
@@ -24,12 +25,12 @@ APART = Rules(neighbours=Neighbours(apart=(NeighbourTerm("zone", LabelSelector({
 @pytest.fixture
 def short() -> Iterator[None]:
     """A line is long with two jobs in it."""
-    with patch.object(drafts, "LINE_MAX", 1), patch.object(drafting, "LINE_MAX", 1):
+    with patch.object(drafts, "LONG_QUEUE_JOBS", 1), patch.object(drafting, "LONG_QUEUE_JOBS", 1):
         yield
 
 
 class Queue:
-    """A world, and a drafter that remembers."""
+    """A world and a planner that keeps its caches."""
 
     def __init__(self, *jobs: ResolvedJob, cpu: int = 1000) -> None:
         self.world = World("a1", cpu=cpu)
@@ -57,7 +58,7 @@ def large(name: str, **fields: object) -> ResolvedJob:
 
 
 @pytest.mark.usefixtures("short")
-def test_a_new_node_is_news_to_all() -> None:
+def test_new_node_unblocks_all_jobs() -> None:
     queue = Queue(large("x"), large("y", memory_bytes=GIB))
     assert queue.rest() == []
     queue.world.register("b1", cpu=8000)
@@ -65,7 +66,7 @@ def test_a_new_node_is_news_to_all() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_who_comes_later_in_the_order_is_not_forgotten_when_the_first_finds_nothing() -> None:
+def test_later_job_is_retried_when_the_first_still_does_not_fit() -> None:
     queue = Queue(job("old", cpu_millicores=900))
     assert queue.rest() == ["old"]
     many = [large(f"x{number}") for number in range(20)]
@@ -78,7 +79,7 @@ def test_who_comes_later_in_the_order_is_not_forgotten_when_the_first_finds_noth
 
 
 @pytest.mark.usefixtures("short")
-def test_a_gang_speaks_for_no_other() -> None:
+def test_gang_does_not_represent_other_jobs() -> None:
     queue = Queue(
         job("many", replicas=9, cpu_millicores=400, gang=True), job("few", replicas=2, cpu_millicores=400, gang=True)
     )
@@ -86,7 +87,7 @@ def test_a_gang_speaks_for_no_other() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_who_has_to_be_apart_speaks_for_no_other() -> None:
+def test_anti_affine_job_does_not_represent_other_jobs() -> None:
     queue = Queue(job("web"))
     assert queue.rest() == ["web"]
     for each in (job("x", rules=APART), job("y", rules=APART), job("z")):
@@ -95,7 +96,7 @@ def test_who_has_to_be_apart_speaks_for_no_other() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_a_device_that_is_free_after_all_is_news() -> None:
+def test_freed_gpu_unblocks_jobs() -> None:
     """Amounts are the same: a placement in flight has come to nothing."""
     queue = Queue()
     queue.world.register("a1", gpus=Gpus(1, "m"))
@@ -109,7 +110,7 @@ def test_a_device_that_is_free_after_all_is_news() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_a_larger_quota_is_news() -> None:
+def test_larger_quota_unblocks_jobs() -> None:
     queue = Queue()
     queue.world.apply(commands.SetNamespace("default", {"cpu": 100}, (), 0, queue.world.now_ms))
     for name in ("x", "y", "z"):
@@ -120,7 +121,7 @@ def test_a_larger_quota_is_news() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_another_deciders_jobs_are_looked_at_once_they_may_be_ours() -> None:
+def test_jobs_are_requeued_when_ownership_changes() -> None:
     queue = Queue(job("x"), job("y"), job("z"))
     ours = ["default/x"]
     assert queue.rest(takes=ours.__contains__, regime=1) == ["x"]
@@ -129,16 +130,16 @@ def test_another_deciders_jobs_are_looked_at_once_they_may_be_ours() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_a_new_specification_is_looked_at() -> None:
+def test_updated_job_is_requeued() -> None:
     queue = Queue(large("x"), large("y"), large("z"))
     assert queue.rest() == []
     queue.world.submit(job("y"))
     assert queue.rest() == ["y"]
 
 
-def test_who_fits_nowhere_costs_the_others_nothing() -> None:
-    """Each look at what waits went through all of it."""
-    queue = Queue(*(large(f"x{number}") for number in range(3 * LINE_MAX)), cpu=2000)
+def test_blocked_jobs_do_not_slow_down_others() -> None:
+    """Regression: every pass used to scan the whole queue."""
+    queue = Queue(*(large(f"x{number}") for number in range(3 * LONG_QUEUE_JOBS)), cpu=2000)
     assert queue.rest() == []
     queue.world.submit(job("small"))
     with patch.object(
@@ -148,10 +149,10 @@ def test_who_fits_nowhere_costs_the_others_nothing() -> None:
     assert turns.call_count < 10
 
 
-def test_jobs_alike_are_tried_as_one() -> None:
+def test_equivalent_jobs_are_tried_as_one() -> None:
     """Room for one of them has one placed, and the others are not all looked at."""
-    queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(2 * LINE_MAX)))
-    with patch.object(drafting, "Turn", wraps=Turn) as tried:
+    queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(2 * LONG_QUEUE_JOBS)))
+    with patch.object(drafting, Turn.__name__, wraps=Turn) as tried:
         (placed,) = queue.rest()
         queue.world.stop(placed)
         queue.world.ends(f"default/{placed}.0")
@@ -160,7 +161,7 @@ def test_jobs_alike_are_tried_as_one() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_gangs_that_try_in_vain_are_no_news_to_each_other() -> None:
+def test_failed_gang_attempts_do_not_unblock_each_other() -> None:
     """Devices that one had booked for a moment sent the other to look again, for ever."""
     queue = Queue(*(job(name, replicas=6, gpu_thousandths=1000, gang=True) for name in ("x", "y")), cpu=4000)
     queue.world.register("a1", gpus=Gpus(2, "m"))
@@ -169,14 +170,14 @@ def test_gangs_that_try_in_vain_are_no_news_to_each_other() -> None:
 
 
 @pytest.mark.usefixtures("short")
-def test_a_gang_that_is_another_one_now_is_looked_at() -> None:
+def test_changed_gang_is_requeued() -> None:
     queue = Queue(*(large(name, replicas=2, gang=True) for name in ("x", "y")))
     assert queue.rest() == []
     queue.world.submit(job("y", replicas=2, gang=True))
     assert queue.rest() == ["y", "y"]
 
 
-def test_whom_nothing_helps_is_not_looked_over() -> None:
+def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
     """There may be tens of thousands, each of a kind of its own, and somebody asks with every applied entry."""
     aside, looked = Aside(), 0
 
@@ -196,7 +197,7 @@ def test_whom_nothing_helps_is_not_looked_over() -> None:
     assert looked == 1
 
 
-def test_in_a_long_queue_nobody_asks_whose_each_job_is_with_every_entry() -> None:
+def test_long_queue_skips_the_ownership_check_per_entry() -> None:
     world, none = World("a1"), cast(Any, None)
     placing = Placing(
         node="n1", consensus=none, door=none, state=world.state, roster=none, now_s=lambda: 0.0, wall_ms=lambda: 0,
@@ -204,11 +205,11 @@ def test_in_a_long_queue_nobody_asks_whose_each_job_is_with_every_entry() -> Non
     )  # fmt: skip
     world.submit(job("x"))
     world.submit(job("y"))
-    with patch.object(placing_module, "LINE_MAX", 1), patch.object(placing, "takes", side_effect=AssertionError):
+    with patch.object(placing_module, "LONG_QUEUE_JOBS", 1), patch.object(placing, "takes", side_effect=AssertionError):
         placing.applied(world.state.index)
 
 
-def test_who_lacks_room_is_not_tried_again_for_each_placement_though_some_job_has_rules() -> None:
+def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity() -> None:
     world = World("a1")
     drafter = Drafter(world.state)
 
@@ -231,7 +232,7 @@ def test_who_lacks_room_is_not_tried_again_for_each_placement_though_some_job_ha
 
 
 @pytest.mark.parametrize("rules", [Rules(), APART], ids=["plain", "ruled"])
-def test_who_lacks_room_wakes_when_less_important_work_took_the_place_of_an_equal(rules: Rules) -> None:
+def test_blocked_job_is_requeued_when_a_lower_priority_replaces_an_equal_one(rules: Rules) -> None:
     world = World("a1", cpu=100)
     drafter = Drafter(world.state)
     world.submit(job("equal", kind="batch", priority=5))

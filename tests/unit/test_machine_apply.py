@@ -1,4 +1,4 @@
-"""From committed entries to state, trace and changelog."""
+"""Applying committed entries updates the state, the trace and the event broker."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_each_entry_has_one_result_and_its_changes_are_traced_and_logged() -> No
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x01\x92\x63\x00", b"x" * 1000])
-def test_data_that_is_no_command_is_refused_alike_everywhere_and_the_next_applied(data: bytes) -> None:
+def test_undecodable_entry_is_rejected_and_the_next_is_applied(data: bytes) -> None:
     digests = []
     for _ in range(2):
         made, _ = machine()
@@ -66,7 +66,7 @@ def test_data_that_is_no_command_is_refused_alike_everywhere_and_the_next_applie
     assert digests[0] == digests[1]
 
 
-def test_a_command_that_trips_over_the_state_ends_the_machine_with_the_trace() -> None:
+def test_exception_in_apply_is_traced_and_raised() -> None:
     """What it changed half must neither be served nor frozen."""
 
     class Tripping(State):
@@ -93,7 +93,7 @@ def test_a_command_of_a_newer_version_stops_the_machine(data: bytes) -> None:
         made.apply(entries(REGISTER, data))
 
 
-def test_a_restored_machine_goes_on_and_its_followers_are_told_of_the_gap() -> None:
+def test_restore_continues_and_notifies_subscribers_of_the_gap() -> None:
     made, _ = machine()
     made.apply(entries(None, REGISTER, SUBMIT))
     frozen = made.freeze()
@@ -110,7 +110,7 @@ def test_a_restored_machine_goes_on_and_its_followers_are_told_of_the_gap() -> N
     assert again.changelog.after(3, 10)[:2] == (4, 1)
 
 
-def test_a_machine_refuses_what_is_no_state_and_stays_as_it_was() -> None:
+def test_invalid_snapshot_is_rejected_without_changes() -> None:
     made, _ = machine()
     made.apply(entries(REGISTER))
     before = made.state.digest()
@@ -119,7 +119,7 @@ def test_a_machine_refuses_what_is_no_state_and_stays_as_it_was() -> None:
     assert (made.state.digest(), made.changelog.last_index) == (before, 1)
 
 
-def test_results_cross_a_link_without_their_changes() -> None:
+def test_forwarded_results_omit_their_changes() -> None:
     made, _ = machine()
     for result in made.apply(entries(REGISTER, SUBMIT, CORDON, b"garbage")):
         assert result is not None

@@ -1,4 +1,4 @@
-"""Calls about members between replicas: carried out by the leader they were meant for, or not at all."""
+"""Forwarded membership requests run only in the term they were sent for."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Wire:
         raise PeerUnreachable("no answer yet")
 
 
-async def test_a_leader_does_not_hand_over_for_a_call_that_was_meant_for_an_earlier_term() -> None:
+async def test_transfer_request_from_an_earlier_term_is_rejected() -> None:
     wire = Wire()
     with pytest.raises(SkerryError):
         await Replica("n2", "n1", wire).members.transfer("n2")
@@ -52,12 +52,12 @@ async def test_a_leader_does_not_hand_over_for_a_call_that_was_meant_for_an_earl
     assert forwarding.decode_answer(await leading.members.serve(wire.kept[0])).result == b"n2"
     leading.term = 2
     late = await leading.members.serve(wire.kept[0])
-    with pytest.raises(forwarding.RemoteError, match="of another term"):
+    with pytest.raises(forwarding.RemoteError, match="from another term"):
         forwarding.decode_answer(late)
     assert leading.handed_over == 1
 
 
-async def test_the_only_voter_hands_over_to_nobody_and_says_so_at_once() -> None:
+async def test_transfer_fails_at_once_with_a_single_voter() -> None:
     alone = Replica("n1", "n1", Wire())
     alone.core.configuration.voters = {"n1": ""}
     with pytest.raises(MembershipRefused, match="the only voter"):

@@ -1,4 +1,4 @@
-"""Work is moved for a GPU request that fits nowhere: who, how often, and that it has its place again."""
+"""GPU defragmentation: which allocations migrate, how often, and that their target is reserved."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from hypothesis import strategies as st
 from cluster.metrics import Metrics
 from raft.errors import OutcomeUnknown
 from scheduler import commands, defragmenting
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.errors import NotUpgraded
 from scheduler.explain import explain
 from scheduler.measures import add_metrics
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, RestartPolicy, Rules, Update
+from scheduler.placing import Placing
 from scheduler.proposals import Applied
 from scheduler.reserver import Reserver
 from scheduler.state import State
@@ -91,11 +92,11 @@ def test_a_service_moves_after_its_exit_without_a_failure_and_both_jobs_say_why(
     ((kind, told),) = cluster.apply(cluster.found()).changes
     assert (kind, told["victims"], told["node"], told["moved_to"]) == ("preempt", [SMALL], "a", "b")
     assert not cluster.place()
-    assert "other work is being moved from a to b" in cluster.why("large")
-    moved = {"allocation": SMALL, "from": "a", "why": f"it made room for {LARGE}, whose GPU request fitted nowhere"}
+    assert "another allocation is migrating from a to b" in cluster.why("large")
+    moved = {"allocation": SMALL, "from": "a", "why": f"it was migrated to free GPUs for {LARGE}"}
     assert cluster.why("small", "replaced") == [moved | {"to": None}]
     cluster.ends(SMALL, BAD)
-    assert "room is kept on b" in cluster.why("small")
+    assert "capacity is reserved on b" in cluster.why("small")
     cluster.place()
     assert [cluster.shown(each)["node"] for each in (LARGE, SMALL)] == ["a", "b"]
     books = cluster.state.books
@@ -116,17 +117,21 @@ async def test_only_a_move_that_was_made_counts_as_a_migration(fate: str, count:
         index = cluster.state.index + 1
         return Applied(index, 1, cluster.state.apply(index, 1, data).for_caller())
 
-    replica, metrics = MagicMock(state=cluster.state), Metrics()
-    replica.placing.tally = Tally()
-    replica.reserver = Reserver(
+    metrics = Metrics()
+    placing: Placing = MagicMock()
+    placing.tally = Tally()
+    controller = Reserver(
         consensus=Mock(propose=propose), state=cluster.state, wall_ms=lambda: cluster.now_ms, log=Mock()
     )
-    add_metrics(metrics, replica)
-    await replica.reserver._move(())
+    add_metrics(
+        metrics, node="n1", driver=MagicMock(), state=cluster.state, sessions=MagicMock(), proposals=MagicMock(),
+        placing=placing, reserver=controller, wall_ms=lambda: cluster.now_ms,
+    )  # fmt: skip
+    await controller._move(())
     assert metrics.registry.get_sample_value("skerry_migrations_total") == count
 
 
-def test_the_new_place_is_kept_while_the_old_attempt_stops_also_after_a_snapshot() -> None:
+def test_target_is_reserved_while_the_old_attempt_stops_and_across_snapshots() -> None:
     cluster = split()
     cluster.apply(cluster.found())
     cluster.ask("rival", 500)
@@ -153,18 +158,18 @@ def test_the_new_place_is_kept_while_the_old_attempt_stops_also_after_a_snapshot
     ],
     ids=lambda changes: next(iter(changes)),
 )  # fmt: skip
-def test_some_work_is_not_moved(small: dict[str, Any]) -> None:
+def test_ineligible_allocations_are_not_migrated(small: dict[str, Any]) -> None:
     assert split(small).found() is None
     assert not split(small).apply(split().found()).changes
 
 
 @pytest.mark.parametrize("large", [{"preemption": "Never"}, {"gang": True}, {"profile": "spread"}, {"rules": APART}])
-def test_for_some_work_nothing_is_moved(large: dict[str, Any]) -> None:
+def test_ineligible_requests_trigger_no_migration(large: dict[str, Any]) -> None:
     assert split(large=large).found() is None
     assert split(large=large).apply(split().found()).code == "may-not-move"
 
 
-def test_nothing_moves_too_soon_or_needlessly_or_between_nodes_that_are_away() -> None:
+def test_no_migration_too_early_needlessly_or_on_absent_nodes() -> None:
     cluster = split()
     assert cluster.found("a") is cluster.found("b") is None
     cluster.now_ms -= 1
@@ -207,7 +212,7 @@ def test_a_job_that_has_lost_a_copy_meanwhile_keeps_the_other(needed: int, code:
     assert cluster.apply(move).code == code
 
 
-def test_what_its_quota_would_not_let_back_stays() -> None:
+def test_allocation_over_quota_is_not_migrated() -> None:
     cluster = split(large={"namespace": "team"})
     for most, moves in ((2, True), (1, False)):
         cluster.apply(commands.SetNamespace("default", {"allocations": most}, (), 0, 1))
@@ -240,7 +245,7 @@ def test_no_allocation_moves_twice_in_an_hour() -> None:
     assert cluster.found() is not None
 
 
-def test_later_searches_go_on_to_other_requests_and_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_later_searches_rotate_to_other_requests_and_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(defragmenting, "KINDS_MAX", 1)
     monkeypatch.setattr(defragmenting, "NODES_MAX", 1)
     cluster = Cluster("a", "b")
@@ -255,7 +260,7 @@ def test_later_searches_go_on_to_other_requests_and_nodes(monkeypatch: pytest.Mo
     assert found.count(None) == 3
 
 
-def test_older_replicas_meet_neither_the_command_nor_its_section() -> None:
+def test_unused_migrations_stay_compatible_with_older_replicas() -> None:
     cluster = split()
     with pytest.raises(NotUpgraded):
         Agreement("n1", lambda: {"n2": 8}).admitted(commands.encode(cluster.found()))
@@ -268,7 +273,7 @@ def test_older_replicas_meet_neither_the_command_nor_its_section() -> None:
     asked=st.lists(st.tuples(st.sampled_from((500, 700, 1000, 2000)), st.integers(1, 3)), min_size=2, max_size=4),
 )
 @example(gpus=1, there=[500] * 4, asked=[(1000, 2), (700, 1)])
-def test_each_move_leaves_fewer_waiting_so_moving_ends_however_many_hours_pass(
+def test_each_migration_reduces_pending_allocations_so_migration_terminates(
     gpus: int, there: list[int], asked: list[tuple[int, int]]
 ) -> None:
     cluster = Cluster(*"abcd", gpus=gpus)

@@ -1,4 +1,4 @@
-"""What a namespace may have together, from the command to the explanation."""
+"""Namespace quotas: commands, enforcement and explanations."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from cluster.quantities import UnitError
 from scheduler import commands
 from scheduler.explain import explain
 from scheduler.quotas import parse_amount, spelled
 from scheduler.state import State
 from scheduler.state.views import namespaces
-from scheduler.units import UnitError
 from tests.support.scheduler_world import GIB, MIB, World, job
 
 
@@ -23,7 +23,7 @@ def team(name: str = "web", **changes: Any) -> Any:
     return job(name, namespace="team", **changes)
 
 
-def test_placement_stops_at_the_quota_and_others_go_on():
+def test_placement_stops_at_the_quota_without_blocking_other_namespaces():
     world = World("a1", "a2")
     limited(world, cpu=450)
     world.submit(team("many", replicas=10, kind="batch"))
@@ -89,7 +89,7 @@ def test_the_change_that_is_explained_is_the_smallest_that_helps(gang):
     assert len(world.schedule().placed) == (3 if gang else 1)
 
 
-def test_a_job_that_fits_under_no_empty_quota_is_refused_when_it_is_submitted():
+def test_job_exceeding_the_whole_quota_is_rejected_at_submission():
     world = World("a1")
     limited(world, cpu=250, gpu=500)
     refused = world.submit(team(replicas=3))
@@ -121,7 +121,7 @@ def test_a_gang_is_checked_as_a_whole():
     assert world.state.books.namespaces.usage.names() == []
 
 
-def test_room_is_not_made_for_work_that_is_over_its_quota():
+def test_job_over_quota_does_not_preempt():
     world = World("a1", cpu=200)
     world.submit(job("low", replicas=2))
     world.schedule()
@@ -138,7 +138,7 @@ def test_room_is_not_made_for_work_that_is_over_its_quota():
     assert world.state_of(stopped) == "placed", "nobody is kept out for it"
 
 
-def test_a_row_that_says_nothing_is_dropped_and_bad_ones_are_refused():
+def test_default_settings_are_not_stored_and_invalid_ones_are_rejected():
     world = World("a1")
     assert limited(world, cpu=100, weight=3).outcome == "set"
     assert limited(world, cpu=100).outcome == "unchanged"
@@ -165,13 +165,13 @@ def test_namespaces_are_listed_with_quota_use_and_share():
     ("name", "text", "amount"),
     [("cpu", "1500m", 1500), ("memory", "1Ki", 1024), ("gpu", "2.5", 2500), ("pids", "0", 0)],
 )
-def test_amounts_are_read_as_they_are_spelled(name, text, amount):
+def test_amounts_round_trip(name, text, amount):
     assert parse_amount(name, text) == amount
     assert spelled(name, amount) == text
 
 
 @pytest.mark.parametrize(("name", "text"), [("cpus", "1"), ("cpu", "-1"), ("pids", "1.5"), ("allocations", "9" * 40)])
-def test_what_is_no_quota_is_refused_with_a_hint(name, text):
+def test_invalid_quota_is_rejected_with_a_hint(name, text):
     with pytest.raises(UnitError) as refused:
         parse_amount(name, text)
     assert refused.value.hint

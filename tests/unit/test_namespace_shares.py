@@ -1,4 +1,4 @@
-"""Who is served next among namespaces, held against plain progressive filling."""
+"""Fair sharing between namespaces, compared with a reference progressive-filling algorithm."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler import commands
-from scheduler.engine import Drafter
+from scheduler.engine.drafts import Drafter
 from tests.support.scheduler_world import World, job
 
 
@@ -36,7 +36,7 @@ def test_ten_thousand_copies_do_not_keep_another_namespaces_job_waiting():
     assert live(world, "small") == 1
 
 
-def test_idle_capacity_goes_to_whoever_wants_it():
+def test_idle_capacity_goes_to_any_namespace():
     world = World("a1", cpu=1000)
     weigh(world, "rich", 1000)
     world.submit(job("all", namespace="poor", replicas=10))
@@ -44,7 +44,7 @@ def test_idle_capacity_goes_to_whoever_wants_it():
     assert live(world, "poor") == 10
 
 
-def test_what_is_contended_is_divided_by_weight():
+def test_contended_capacity_is_divided_by_weight():
     world = World("a1", "a2", cpu=4000)
     weigh(world, "three", 3)
     for namespace in ("one", "three"):
@@ -59,7 +59,7 @@ def test_what_is_contended_is_divided_by_weight():
     shapes=st.lists(st.tuples(st.integers(1, 4), st.integers(1, 4)), min_size=4, max_size=4),
     limit=st.integers(1, 20),
 )
-def test_nobody_gets_more_while_another_has_less_by_weight(weights, shapes, limit):
+def test_namespace_with_the_lowest_weighted_share_is_served_first(weights, shapes, limit):
     """Shares are of what each has most of; while everybody finds room, the last one of each came at the smallest."""
     world, whole = World("a1", "a2", cpu=1200, memory=1200), 2400
     each = {}

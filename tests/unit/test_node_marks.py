@@ -9,9 +9,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster.quantities import UnitError
 from scheduler import commands
 from scheduler.api.nodes import LabelCall, Nodes, TaintCall, TaintRemove
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.engine.marks import is_tolerated, tolerates
 from scheduler.errors import LabelReserved, RefusedByState
 from scheduler.evaluations import pending
@@ -19,7 +20,6 @@ from scheduler.explain import explain
 from scheduler.model import DISK_PRESSURE, OUT_OF_SERVICE, Capacity, Taint, TaintEffect, Toleration
 from scheduler.state import NodeResult
 from scheduler.taints import parse_label, parse_taint, spelled
-from scheduler.units import UnitError
 from tests.support.scheduler_world import World, job
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
@@ -75,7 +75,7 @@ def test_a_toleration_matches_as_in_kubernetes(toleration: Toleration, mark: Tai
     assert is_tolerated((Toleration("other", "Exists"), toleration), mark) is matches
 
 
-def test_work_goes_only_where_every_label_of_its_selector_is() -> None:
+def test_node_selector_requires_all_labels() -> None:
     world = World("a1", "a2", "a3")
     label(world, "a2", disk="ssd", zone="x")
     label(world, "a3", disk="ssd")
@@ -83,7 +83,7 @@ def test_work_goes_only_where_every_label_of_its_selector_is() -> None:
     assert {made.node for made in draft(world.state, world.now_ms).placements} == {"a2"}
 
 
-def test_a_taint_with_a_number_keeps_out_those_that_want_more() -> None:
+def test_numeric_tolerations_compare_taint_values() -> None:
     world = World("a1", "a2")
     taint(world, "a1", Taint("sla", "900", NO))
     taint(world, "a2", Taint("sla", "990", NO))
@@ -147,7 +147,7 @@ def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_afte
     assert (moved["attempt"], moved["node"] != node) == (2, True)
 
 
-def test_what_waits_for_a_lost_node_is_placed_elsewhere_once_its_machine_is_said_to_be_off() -> None:
+def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
     world = World("a1", "a2")
     for name, tolerations in (("web", ()), ("pinned", (Toleration(OUT_OF_SERVICE, operator="Exists"),))):
         world.submit(job(name, tolerations=tolerations))
@@ -168,7 +168,7 @@ def test_what_waits_for_a_lost_node_is_placed_elsewhere_once_its_machine_is_said
 
 
 @pytest.mark.parametrize("lost_first", [True, False])
-def test_no_other_taint_says_that_what_ran_on_a_lost_node_has_ended(lost_first: bool) -> None:
+def test_other_taints_do_not_end_attempts_on_a_lost_node(lost_first: bool) -> None:
     world = World("a1", "a2")
     world.submit(job())
     world.plan(world.at("default/web.0", "a1"))
@@ -181,7 +181,7 @@ def test_no_other_taint_says_that_what_ran_on_a_lost_node_has_ended(lost_first: 
     assert world.schedule().placed == (), "it may run there still"
 
 
-def test_what_a_node_is_marked_with_changes_its_generation_and_old_plans_are_refused() -> None:
+def test_label_or_taint_change_bumps_the_generation_and_rejects_old_plans() -> None:
     world = World("a1")
     world.submit(job())
     old = draft(world.state, world.now_ms)
@@ -195,7 +195,7 @@ def test_what_a_node_is_marked_with_changes_its_generation_and_old_plans_are_ref
     assert world.plan(world.at("default/web.0", "a1")).refused[0].code == "node-not-selected"
 
 
-def test_an_agents_own_marks_come_and_go_with_it_and_an_operators_stay() -> None:
+def test_reregistration_replaces_agent_labels_and_taints_but_keeps_operator_ones() -> None:
     world = World()
 
     def register(labels: dict[str, str], *taints: Taint) -> NodeResult:
@@ -255,7 +255,7 @@ def test_an_explanation_names_the_label_and_the_taint_that_are_in_the_way() -> N
     assert "2 fail node-selector" in found["reason"]
 
 
-def test_only_a_taint_that_was_given_is_to_be_taken_back() -> None:
+def test_untaint_is_suggested_only_for_operator_taints() -> None:
     world = World()
     capacity = Capacity(4000, 4 << 30, 1000)
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (DB,)))
@@ -263,17 +263,17 @@ def test_only_a_taint_that_was_given_is_to_be_taken_back() -> None:
     world.submit(job())
     ways = explained(world)["nearest"]["change"].split("; ")
     assert sorted(ways) == [
-        "take dedicated=db:NoSchedule out of agent.taints of a1, or tolerate it",
+        "remove dedicated=db:NoSchedule from agent.taints of a1, or tolerate it",
         "untaint a1 gone:NoExecute, or tolerate it",
     ]
 
 
-def test_a_taint_that_a_node_gives_itself_is_looked_for_in_no_configuration() -> None:
+def test_automatic_taint_is_not_blamed_on_the_configuration() -> None:
     world = World()
     capacity, full = Capacity(4000, 4 << 30, 1000), Taint(DISK_PRESSURE, "", NO)
     world.apply(commands.RegisterNode("a1", "i1", "b1", capacity, "full", "", "10.0.0.1", 1, {}, (full,)))
     world.submit(job())
-    assert explained(world)["nearest"]["change"] == "free room on the disk of a1, or tolerate it"
+    assert explained(world)["nearest"]["change"] == "free disk space on a1, or tolerate it"
     taint(world, "a1", full)
     assert explained(world)["nearest"]["change"] == "untaint a1 skerry/disk-pressure:NoSchedule, or tolerate it"
 
@@ -310,7 +310,7 @@ def test_a_new_priority_alone_restarts_nothing() -> None:
     assert world.state_of("default/web.0") == "stopping"
 
 
-def test_taints_and_labels_are_read_as_they_are_written() -> None:
+def test_taints_and_labels_round_trip() -> None:
     for text in ("dedicated=db:NoSchedule", "gone:NoExecute", "example.org/x=1:PreferNoSchedule"):
         assert spelled(parse_taint(text)) == text
     assert parse_label("disk=ssd") == ("disk", "ssd")
@@ -323,16 +323,16 @@ def test_taints_and_labels_are_read_as_they_are_written() -> None:
 
 
 @pytest.mark.parametrize("key", ["skerry/pool", "skerry/gpu"])
-async def test_a_label_that_its_agent_decides_is_refused_rather_than_given_in_vain(key: str) -> None:
+async def test_setting_a_reserved_label_is_rejected(key: str) -> None:
     call: Any = SimpleNamespace(path={"node": "a1"}, body=LabelCall({"zone": "a", key: "x"}), query=None)
     with pytest.raises(LabelReserved, match=key):
         await Nodes(Mock()).label(call)
 
 
-async def test_who_takes_back_what_a_node_says_of_itself_is_told_what_ends_it() -> None:
+async def test_removing_an_agent_taint_explains_how_to_clear_it() -> None:
     refusal = RefusedByState("bad-node-mark", "it comes from the agent's configuration", "use agent.taints instead")
     services = Mock(change=AsyncMock(side_effect=refusal))
-    for key, hint in ((DISK_PRESSURE, "free room on the disk of a1"), ("dedicated", "agent.taints")):
+    for key, hint in ((DISK_PRESSURE, "free disk space on a1"), ("dedicated", "agent.taints")):
         call: Any = SimpleNamespace(path={"node": "a1"}, body=TaintCall(remove=(TaintRemove(key),)), query=None)
         with pytest.raises(RefusedByState) as refused:
             await Nodes(services).taint(call)

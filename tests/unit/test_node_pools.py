@@ -1,4 +1,4 @@
-"""Pools of nodes: who goes where, how much is offered, and what becomes of it when less is."""
+"""Node pools: job placement, overcommit, and lowering the overcommit factors."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cluster.quantities import UnitError
 from scheduler import commands
 from scheduler.dimensions import RESOURCES, vector
 from scheduler.explain import could_ever_fit, explain
 from scheduler.model import Capacity, LabelSelector, Rules, SpreadConstraint
 from scheduler.overcommit import Overcommit, format_factor, parse_factor
 from scheduler.state.pools import POOLS_MAX
-from scheduler.units import UnitError
 from tests.support.scheduler_world import MIB, World, job
 
 POOLS = ("default", "batch", "gpu")
@@ -99,7 +99,7 @@ class Model:
     st.lists(nodes, min_size=1, max_size=5),
     st.lists(st.tuples(st.lists(asks, max_size=3), st.sampled_from(POOLS), factors), min_size=1, max_size=5),
 )
-def test_nodes_take_what_their_pool_offers_no_more_and_no_less(
+def test_nodes_fill_exactly_to_their_overcommitted_capacity(
     sizes: list[tuple[str, int, int, int]],
     turns: list[tuple[list[tuple[str, int, int, int, int]], str, tuple[int, int]]],
 ) -> None:
@@ -122,7 +122,7 @@ def test_nodes_take_what_their_pool_offers_no_more_and_no_less(
 @given(
     st.integers(0, 1 << 60), st.integers(0, 1 << 60), st.integers(100, 1000), st.integers(100, 200), st.integers(0, 99)
 )
-def test_what_is_offered_is_exact_and_only_of_what_can_be_overcommitted(
+def test_overcommit_is_exact_and_applies_only_to_cpu_and_memory(
     cpu: int, memory: int, cpu_percent: int, memory_percent: int, rest: int
 ) -> None:
     capacity = Capacity(cpu, memory, rest, rest, {"x.io/a": rest})
@@ -137,12 +137,12 @@ def test_what_is_offered_is_exact_and_only_of_what_can_be_overcommitted(
 
 
 @given(st.integers(100, 1000))
-def test_factors_are_read_as_they_are_written(percent: int) -> None:
+def test_factors_round_trip(percent: int) -> None:
     assert parse_factor("cpu", format_factor(percent)) == percent
 
 
 @pytest.mark.parametrize("text", ["", "0.9", "10.01", "1.555", "1,5", "-1", "150%", "1e1", "٢", "1.", "9" * 99])
-def test_what_is_no_factor_is_refused_with_its_bounds(text: str) -> None:
+def test_invalid_factor_is_rejected_with_its_bounds(text: str) -> None:
     with pytest.raises(UnitError) as refused:
         parse_factor("cpu", text)
     assert "from 1 (no overcommit) to 10" in refused.value.hint
@@ -162,11 +162,11 @@ def test_a_job_goes_to_the_pool_it_names_and_to_the_default_one_otherwise() -> N
     assert sorted(on(world, "anywhere")) == ["a1", "b1", "b2"]
 
 
-def test_a_job_may_wait_for_the_first_node_of_a_pool_that_was_made_but_not_of_a_misspelt_one() -> None:
+def test_job_may_wait_for_an_empty_pool_but_not_an_unknown_one() -> None:
     world = pooled(a1="default")
     misfit = could_ever_fit(world.state, job(pool="bacth"))
     assert misfit is not None
-    assert "let the job go to pool default" in misfit["nearest"]["change"]
+    assert "move the job to pool default" in misfit["nearest"]["change"]
     world.overcommit("batch")
     assert could_ever_fit(world.state, job(pool="batch")) is None
     world.apply(commands.RemovePool("batch", 0))
@@ -182,7 +182,7 @@ def test_spreading_looks_at_the_nodes_of_the_jobs_own_pool() -> None:
     assert on(world) == ["a1"] * 3
 
 
-def test_a_node_that_joins_another_pool_keeps_what_it_runs_and_gets_no_more_of_it() -> None:
+def test_node_that_changes_pool_keeps_its_allocations_but_gets_no_more() -> None:
     world = pooled(a1="default")
     world.submit(job(replicas=1))
     world.schedule()
@@ -197,7 +197,7 @@ def test_a_node_that_joins_another_pool_keeps_what_it_runs_and_gets_no_more_of_i
 # -- overcommit ---------------------------------------------------------------------------------------
 
 
-def test_no_one_request_may_have_more_than_the_node_itself() -> None:
+def test_single_request_cannot_exceed_physical_capacity() -> None:
     """Two may share a processor in turns; one that needs two gets no second one from overcommit."""
     world = pooled(a1="default")
     world.overcommit(cpu=300)
@@ -210,7 +210,7 @@ def test_no_one_request_may_have_more_than_the_node_itself() -> None:
     assert "request at most 1 cpu" in found["nearest"]["change"]
 
 
-def test_more_important_work_displaces_no_more_than_what_is_offered_asks_for() -> None:
+def test_preemption_uses_the_overcommitted_capacity() -> None:
     world = pooled(a1="default")
     world.overcommit(cpu=150)
     world.submit(job("low", replicas=3, cpu_millicores=500))
@@ -220,7 +220,7 @@ def test_more_important_work_displaces_no_more_than_what_is_offered_asks_for() -
     assert [world.state_of(f"default/low.{number}") for number in range(3)].count("stopping") == 2
 
 
-def test_a_node_on_which_more_is_booked_than_it_offers_says_so() -> None:
+def test_overallocated_node_is_reported() -> None:
     world = pooled(a1="default")
     world.overcommit(cpu=200)
     world.submit(job(replicas=2, cpu_millicores=900))

@@ -1,4 +1,4 @@
-"""Reading output through whichever replica holds a node's session."""
+"""Reading logs through whichever replica has the node's session."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def test_lines_of_several_nodes_are_merged_by_time() -> None:
         assert output.cursors == {"d/j.0": "2", "d/j.1": "1"}
 
 
-async def test_a_job_is_read_to_its_present_end_when_each_allocation_is() -> None:
+async def test_merged_logs_are_current_when_every_allocation_is() -> None:
     readers, _ = replicas(n1={"a1": Session([line(1, "a")]), "a2": Session([line(1, "b"), line(2, "c")])})
     nodes = {"d/j.0": "a1", "d/j.1": "a2"}
     output = await read(readers["n1"], nodes, lines_max=2)
@@ -86,7 +86,7 @@ async def test_a_job_is_read_to_its_present_end_when_each_allocation_is() -> Non
     assert (len(output.lines), output.current) == (1, True)
 
 
-async def test_a_node_nobody_holds_is_unreachable_alone_and_a_noted_error_among_others() -> None:
+async def test_unreachable_node_fails_a_single_read_and_is_listed_in_a_merged_one() -> None:
     readers, _ = replicas(n1={"a1": Session([line(1, "a")])}, n2={})
     with pytest.raises(NodeUnreachable):
         await read(readers["n2"], {"d/j.1": "a9"})
@@ -109,7 +109,7 @@ async def test_a_dead_replica_does_not_hide_the_one_that_holds_the_session() -> 
     assert [one.text for one in output.lines] == ["a"]
 
 
-async def test_a_follower_waits_only_when_nothing_is_there_and_gets_the_first_lines_at_once() -> None:
+async def test_follow_waits_only_without_lines_and_returns_the_first_at_once() -> None:
     quiet, busy = Session([]), Session([])
     readers, _ = replicas(n1={"a1": quiet, "a2": busy})
     reading = asyncio.ensure_future(read(readers["n1"], {"d/j.0": "a1", "d/j.1": "a2"}, wait_ms=20_000))

@@ -1,4 +1,4 @@
-"""The leader decides owners: who counts as live, how long the first ones are waited for, what is orphaned meanwhile."""
+"""The shard controller: replica liveness, the first assignment and orphaned shards."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Bench:
         return self.world.state.books.shards.owners
 
 
-def test_an_owner_is_given_up_after_a_second_unseen_and_not_before() -> None:
+def test_owner_is_dead_after_exactly_one_second_unseen() -> None:
     liveness = Liveness("n1", ["n1", "n2"], 10.0)
     assert liveness.live(["n3"], 10.1) == ("n1", "n2", "n3")
     assert liveness.live([], 10.0 + DEAD_S) == ("n1", "n3")
@@ -70,7 +70,7 @@ def test_the_first_owners_wait_for_replicas_that_still_start() -> None:
     run_virtually(main())
 
 
-def test_the_first_owners_are_named_without_those_that_do_not_come() -> None:
+def test_first_assignment_omits_replicas_that_never_start() -> None:
     async def main() -> None:
         bench = Bench()
         bench.following = ["n3"]
@@ -85,7 +85,7 @@ def test_the_first_owners_are_named_without_those_that_do_not_come() -> None:
     run_virtually(main())
 
 
-def test_owners_that_cannot_be_committed_are_decided_again() -> None:
+def test_failed_assignment_is_retried() -> None:
     async def main() -> None:
         bench = Bench()
         bench.following = ["n2", "n3"]
@@ -101,7 +101,7 @@ def test_owners_that_cannot_be_committed_are_decided_again() -> None:
     run_virtually(main())
 
 
-def test_what_a_dead_owner_left_is_the_leaders_until_its_arcs_move() -> None:
+def test_leader_schedules_a_dead_owners_jobs_until_its_shards_move() -> None:
     async def main() -> None:
         bench = Bench()
         stub: Any = bench

@@ -1,4 +1,4 @@
-"""Who passes at once, and who waits for the others."""
+"""The throttle that batches status reports."""
 
 from __future__ import annotations
 
@@ -33,5 +33,5 @@ async def _story() -> None:
     assert passed[-1] == (0.0, 9.0), "after a quiet time the next passes at once"
 
 
-def test_the_first_passes_at_once_and_who_comes_soon_after_it_passes_with_the_others() -> None:
+def test_first_caller_passes_at_once_and_later_ones_are_batched() -> None:
     run_virtually(_story())

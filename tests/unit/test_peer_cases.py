@@ -1,4 +1,4 @@
-"""The runner of another implementation's cases: that it can fail, and that nothing brings it down."""
+"""The runner for another Raft implementation's test cases reports mismatches and never crashes."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_voter_that_heard_the_leader_ignores_a_candidate_only_with_check_quoru
     assert role_of_the_candidate(checkquorum="true", prevote="true") == "pre-candidate"
 
 
-def test_who_is_removed_and_taken_in_again_by_one_change_is_probed_from_the_end_of_the_log() -> None:
+def test_member_removed_and_readded_in_one_change_is_probed_from_the_log_end() -> None:
     changes = (["v1"], ["r1", "v1", "l2"], ["r2", "l2"])
     expect = (
         ["voters=(1)", "1: StateProbe match=0 next=1"],
@@ -80,7 +80,7 @@ def test_who_is_removed_and_taken_in_again_by_one_change_is_probed_from_the_end_
 
 
 PLAYS: dict[str, tuple[list[Step], dict[str, Any]]] = {
-    "a refused trial leaves the others' time-outs alone": (
+    "a refused trial leaves the others' timeouts alone": (
         [
             {**THREE, "kv": {**THREE["kv"], "prevote": "true"}}, step(2, "campaign", 1), step(3, "stabilize"),
             step(4, "propose", 1, "x"), step(5, "stabilize", 1, 2), step(6, "deliver-msgs", drop=["3"]),
@@ -160,7 +160,7 @@ PLAYS: dict[str, tuple[list[Step], dict[str, Any]]] = {
 
 
 @pytest.mark.parametrize("told", PLAYS)
-def test_a_play_ends_as_theirs_does(told: str) -> None:
+def test_play_matches_the_reference_result(told: str) -> None:
     steps, state = PLAYS[told]
     results, differs = judged({"portable": {"one": [*steps[:-1], {**steps[-1], "state": state}]}})
     assert [(each["ok"], each["got"]) for each in results] == [(True, state)]
@@ -196,7 +196,7 @@ def _value(told: str) -> Any:
 
 
 @pytest.mark.parametrize(("name", "steps"), plays_told().items())
-def test_a_play_that_is_written_down_goes_as_theirs_does(name: str, steps: list[Step]) -> None:
+def test_recorded_play_matches_the_reference_steps(name: str, steps: list[Step]) -> None:
     results, differs = judged({"portable": {name: steps}})
     assert [each for each in results if not each["ok"]] == []
     assert not differs
@@ -215,7 +215,7 @@ def test_a_play_that_is_written_down_goes_as_theirs_does(name: str, steps: list[
         ([], {"2": {"config": "voters=(1 3)"}}, ""),
     ],
 )
-def test_a_difference_is_on_purpose_only_where_its_cause_shows(among: list[int], expected: Any, told: str) -> None:
+def test_difference_is_intended_only_if_its_cause_is_visible(among: list[int], expected: Any, told: str) -> None:
     removal = step(4, "propose-conf-change", 1, given="r1", v1="true")
     end = step(5, "stabilize", *among, state=expected)
     steps = [THREE, step(2, "campaign", 1), step(3, "stabilize"), removal, end]
@@ -231,7 +231,9 @@ def test_a_difference_is_on_purpose_only_where_its_cause_shows(among: list[int],
         ("v3", [1, 3], {"3": {"term": 0, "lead": 0, "commit": 4}}),  # here who joins gets the change itself
     ],
 )
-def test_so_is_one_in_who_hears_of_a_change_and_when(change: str, among: list[int], expected: Any) -> None:
+def test_difference_in_change_timing_is_intended_only_if_its_cause_is_visible(
+    change: str, among: list[int], expected: Any
+) -> None:
     two = step(1, "add-nodes", 3, voters=["1", "2"], index="4")
     steps = [two, *LED, step(4, "propose-conf-change", 1, given=change, v1="true")]
     results, differs = judged({"portable": {"one": [*steps, step(5, "stabilize", *among, state=expected)]}})
@@ -247,7 +249,7 @@ def test_intended_difference_does_not_excuse_a_later_mismatch() -> None:
     assert [each["ok"] for each in results] == [False]
 
 
-def test_what_is_not_known_fails_with_a_clear_word(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_input_fails_with_a_clear_message(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files: list[tuple[Any, str]] = [
         ({"portable": {"one": [step(7, "jump", 1), step(8, "campaign", 9)]}}, "there is no command 'jump'"),
         ({"portable": {"one": [step(7, "add-nodes", 1, speed="3")]}}, "nodes have no option 'speed'"),
@@ -263,7 +265,7 @@ def test_what_is_not_known_fails_with_a_clear_word(tmp_path: Path, capsys: pytes
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_whatever_is_commanded_the_replicas_agree_in_the_end(seed: int) -> None:
+def test_replicas_converge_after_any_commands(seed: int) -> None:
     random, world = Random(seed), World()
     count = random.choice((1, 2, 3, 5))
     options = {key: random.choice(("true", "false")) for key in ("prevote", "checkquorum", "async-storage-writes")}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from chaos.breaks import BREAKS, place_of
-from scheduler.engine import Drafter
+from scheduler.engine.drafts import Drafter
 from scheduler.explain import why_not_placed
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, RestartPolicy, Rules
 from scheduler.state import State
@@ -199,4 +199,4 @@ def test_checker_finds_a_requeued_gang_that_restarts_piecemeal(mutated: bool, mo
     cluster.register("a4", cpu=1000)
     cluster.run(3)
     cluster.stop("gang")
-    assert cluster.finding("gangs-whole").ok is not mutated
+    assert cluster.finding("gang-atomicity").ok is not mutated

@@ -1,4 +1,4 @@
-"""The placer: what is in flight, refusals and back-off, several plans at once."""
+"""The scheduling worker: plans in flight, rejections and backoff."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def names(plan: Plan) -> list[str]:
     return [placement.allocation for placement in plan.placements]
 
 
-async def test_what_waits_is_proposed_once_in_one_plan(start: Any, clock: Clock) -> None:
+async def test_pending_allocations_are_proposed_once_in_one_plan(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0", "d/a.1")
     log = Log(engine)
     placer = start(placer_for(engine, log, clock)).placer
@@ -146,7 +146,7 @@ async def test_several_plans_are_in_flight_and_no_attempt_is_in_two(start: Any, 
     assert names(plan) == ["d/a.8", "d/a.9"]
 
 
-async def test_a_refused_placement_is_drafted_again_and_backs_off_after_three(start: Any, clock: Clock) -> None:
+async def test_rejected_placement_is_replanned_and_backs_off_after_three(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0")
     log = Log(engine)
     placer = start(placer_for(engine, log, clock)).placer
@@ -163,7 +163,7 @@ async def test_a_refused_placement_is_drafted_again_and_backs_off_after_three(st
     log.commit(plan, future)
 
 
-async def test_a_plan_that_was_certainly_not_done_is_drafted_again(start: Any, clock: Clock) -> None:
+async def test_plan_that_was_not_committed_is_replanned(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0")
     log = Log(engine)
     start(placer_for(engine, log, clock))
@@ -174,7 +174,7 @@ async def test_a_plan_that_was_certainly_not_done_is_drafted_again(start: Any, c
     log.commit(again, future)
 
 
-async def test_a_plan_of_unknown_fate_is_not_proposed_again_while_it_may_be_applied(start: Any, clock: Clock) -> None:
+async def test_plan_with_unknown_outcome_is_not_repeated_while_it_may_be_applied(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0")
     log = Log(engine)
     placer = start(placer_for(engine, log, clock)).placer
@@ -187,7 +187,7 @@ async def test_a_plan_of_unknown_fate_is_not_proposed_again_while_it_may_be_appl
     assert placer.in_flight == 1
 
 
-async def test_a_plan_is_made_in_short_looks_and_has_an_end(start: Any, clock: Clock) -> None:
+async def test_plan_is_built_in_short_steps_and_is_bounded(start: Any, clock: Clock) -> None:
     engine = Engine(*(f"d/a.{i:04}" for i in range(1000)))
     log, looks = Log(engine), []
     drafted = engine.draft
@@ -216,7 +216,7 @@ def test_backoffs_double_up_to_thirty_seconds() -> None:
     assert backoffs.next_s(0.0) is None
 
 
-async def test_what_was_found_does_not_wait_for_a_long_queue_that_fits_nowhere(start: Any, clock: Clock) -> None:
+async def test_found_placements_are_not_delayed_by_a_long_unschedulable_queue(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0")
     log, drafted = Log(engine), engine.draft
 

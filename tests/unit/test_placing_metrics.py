@@ -1,4 +1,4 @@
-"""What `/metrics` tells of placements and of how full the cluster is."""
+"""Placement and utilisation metrics."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_conflict_ends_on_a_spare_or_is_refused_with_its_code() -> None:
     assert world.read("jobs_waiting") == {"": 1}
 
 
-def test_a_victim_counts_once_however_many_wait_for_its_room() -> None:
+def test_victim_is_counted_once_for_several_preemptors() -> None:
     world = Counted("a1")
     world.submit(job("low", cpu_millicores=4000))
     victims = (("default/low.0", world.schedule().index),)
@@ -75,7 +75,7 @@ def test_a_job_known_from_a_snapshot_alone_has_no_latency() -> None:
     assert world.read("placement_latency_seconds_count") == {"": 0}
 
 
-def test_utilisation_is_of_the_nodes_that_take_work_and_have_the_resource() -> None:
+def test_utilisation_covers_ready_nodes_that_have_the_resource() -> None:
     assert Counted().read("resource_offered") == {}
     world = Counted("a1")
     for node in ("g1", "g2"):

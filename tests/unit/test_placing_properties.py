@@ -1,4 +1,4 @@
-"""What spread constraints and drains promise, for any sizes and in any order."""
+"""Properties of spread constraints and drains, for any sizes and any order."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import SetNodeLabels
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.model import LabelSelector, Rules, SpreadConstraint, Update
 from scheduler.state.rolling import due
 from tests.support.scheduler_world import STOPPED, World, job
@@ -21,7 +21,7 @@ from tests.support.scheduler_world import STOPPED, World, job
     st.integers(1, 2),
     st.integers(1, 16),
 )
-def test_deciders_side_by_side_keep_the_skew_and_place_all_that_it_allows(
+def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
     nodes: list[tuple[str, int]], replicas: int, skew: int, limit: int
 ) -> None:
     world, room = World(), Counter[str]()
@@ -43,7 +43,7 @@ def test_deciders_side_by_side_keep_the_skew_and_place_all_that_it_allows(
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(2, 8), st.integers(1, 3), st.sampled_from([["a1"], ["a1", "a2"]]), st.data())
-def test_a_drain_empties_its_nodes_moves_nobody_else_and_leaves_enough_at_work(
+def test_drain_empties_only_its_nodes_and_keeps_enough_available(
     replicas: int, away: int, drained: list[str], data: st.DataObject
 ) -> None:
     world, needed = World("a1", "a2", "a3"), data.draw(st.integers(0, replicas - 1))

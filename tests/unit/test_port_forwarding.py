@@ -1,4 +1,4 @@
-"""Published ports share one helper: a flood of one leaves room for the others."""
+"""The port forwarder's connection limit is shared fairly between workloads."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ network_forward.run(socket.socket(fileno=control))
 
 
 @pytest.mark.parametrize(("connections_max", "files", "most"), [(8, 1000, 4), (1000, 32, 6)])
-def test_who_floods_one_port_leaves_room_for_another(connections_max: int, files: int, most: int) -> None:
+def test_flooding_one_port_does_not_starve_another(connections_max: int, files: int, most: int) -> None:
     control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     numbers = [str(number) for number in (theirs.fileno(), connections_max, files)]
     with theirs:

@@ -1,4 +1,4 @@
-"""Preemption from the draft to the exit: who has to go, for whom the room is kept, and that it comes to an end."""
+"""Preemption from plan to exit: victim selection, nominations and termination."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import Placement, Plan, SetNodeLabels, encode
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.engine.making_room import JOB
 from scheduler.explain import explain
 from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, Rules, Update
@@ -36,7 +36,7 @@ def states(world: World, name: str) -> dict[str, str]:
     return {item["id"]: item["state"] for item in shown["allocations"]}
 
 
-def test_no_more_is_stopped_than_has_to_be_and_the_room_is_free_only_after_the_exit() -> None:
+def test_victims_are_minimal_and_capacity_is_freed_only_after_exit() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
     made = draft(world.state, world.now_ms).placements
@@ -55,7 +55,7 @@ def test_no_more_is_stopped_than_has_to_be_and_the_room_is_free_only_after_the_e
     assert len(stopping(world)) == 0
 
 
-def test_a_new_priority_is_that_of_what_runs_already() -> None:
+def test_priority_change_applies_to_running_attempts() -> None:
     world = full("a1")
     world.submit(job("low", replicas=5, cpu_millicores=250, priority=9))
     assert draft(world.state, world.now_ms).placements == (), "a job displaces nothing of its own"
@@ -67,7 +67,7 @@ def test_a_new_priority_is_that_of_what_runs_already() -> None:
     assert len(made.victims or ()) == 1
 
 
-def test_room_that_is_being_made_is_nobody_elses() -> None:
+def test_nominated_capacity_is_not_given_to_others() -> None:
     world = full("a1")
     world.submit(job("high", cpu_millicores=500, priority=9))
     world.schedule()
@@ -80,7 +80,7 @@ def test_room_that_is_being_made_is_nobody_elses() -> None:
     assert world.state_of("default/high.0") == "placed"
 
 
-def test_who_is_refused_the_room_that_was_made_for_it_goes_its_own_way() -> None:
+def test_rejected_placement_loses_its_nomination() -> None:
     world = full("a1")
     world.submit(job("high", cpu_millicores=500, priority=9))
     world.schedule()
@@ -92,7 +92,7 @@ def test_who_is_refused_the_room_that_was_made_for_it_goes_its_own_way() -> None
     assert world.plan(world.at(victims[0], "a1")).refused == (), "nothing is kept any more"
 
 
-def test_which_nomination_stands_does_not_depend_on_a_snapshot() -> None:
+def test_nomination_validity_survives_a_snapshot() -> None:
     world, copy = World("a1", cpu=1000), State()
     for name, cpu, priority in (("first", 500, 0), ("second", 400, 0), ("high", 200, 9), ("next", 400, 0)):
         world.submit(job(name, cpu_millicores=cpu, priority=priority))
@@ -105,7 +105,7 @@ def test_which_nomination_stands_does_not_depend_on_a_snapshot() -> None:
     assert world.state.apply(frozen.index + 1, 1, plan) == copy.apply(frozen.index + 1, 1, plan)
 
 
-def test_a_nomination_dies_with_its_node() -> None:
+def test_nomination_ends_with_its_node() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
     (made,) = draft(world.state, world.now_ms).placements
@@ -129,7 +129,7 @@ def test_a_job_that_may_not_preempt_waits() -> None:
 
 
 @pytest.mark.parametrize(("cpu", "leave"), [(750, 3), (1000, None)])
-def test_nobody_is_displaced_by_whom_they_have_to_be_near(cpu: int, leave: int | None) -> None:
+def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int | None) -> None:
     """It could not go there without them, and would have them stopped again and again."""
     world = full("a1", "a2")
     term = NeighbourTerm("skerry/node", LabelSelector({"skerry/job": "low"}))
@@ -138,7 +138,7 @@ def test_nobody_is_displaced_by_whom_they_have_to_be_near(cpu: int, leave: int |
     assert [len(each.victims or ()) for each in made] == ([] if leave is None else [leave])
 
 
-def test_two_do_not_displace_each_others_neighbours() -> None:
+def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
     """Each would count on who leaves for the other."""
     world = World("a1", "a2", cpu=1000)
     for node in ("a1", "a2"):
@@ -155,7 +155,7 @@ def test_two_do_not_displace_each_others_neighbours() -> None:
     assert world.state_of(made.allocation) == "placed"
 
 
-def test_nothing_as_important_can_be_made_to_go() -> None:
+def test_equal_priority_cannot_be_preempted() -> None:
     world = full("a1")
     world.submit(job("same", cpu_millicores=250))
     victim = ("default/low.0", world.shown("default/low.0")["epoch"])
@@ -163,7 +163,7 @@ def test_nothing_as_important_can_be_made_to_go() -> None:
     assert [refusal.code for refusal in world.plan(forced).refused] == ["victim-too-important"]
 
 
-def test_who_is_gone_or_elsewhere_makes_no_room() -> None:
+def test_victim_that_exited_or_is_on_another_node_is_rejected() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
     on = {node: [name for name in states(world, "low") if world.shown(name)["node"] == node] for node in ("a1", "a2")}
@@ -173,7 +173,7 @@ def test_who_is_gone_or_elsewhere_makes_no_room() -> None:
         assert [refusal.code for refusal in world.plan(forced).refused] == ["no-such-victim"]
 
 
-def test_a_job_that_may_spare_none_is_spared_while_another_node_would_do() -> None:
+def test_job_without_spare_replicas_is_avoided_if_another_node_works() -> None:
     world = World("a1", "a2", cpu=1000)
     for name, node in (("kept", "a1"), ("spare", "a2")):
         update = Update(unavailable_max=1) if name == "kept" else Update()
@@ -184,7 +184,7 @@ def test_a_job_that_may_spare_none_is_spared_while_another_node_would_do() -> No
     assert made.node == "a2"
 
 
-def test_a_node_that_lacks_more_is_taken_where_less_important_work_has_to_go() -> None:
+def test_node_with_lower_priority_victims_wins_despite_a_larger_shortfall() -> None:
     world = World("a1", "a2", cpu=1000)
     for name, node, cpu in (("older", "a1", 250), ("newer", "a2", 1000)):
         count = 3 if name == "older" else 1
@@ -208,7 +208,7 @@ def with_a_gpu_each(*nodes: str) -> World:
 
 
 @WANTED
-def test_what_a_node_has_one_of_is_given_up_by_its_holder_and_kept_for_whom_it_was_made_free(wanted: Any) -> None:
+def test_exclusive_resource_is_freed_and_kept_for_the_preemptor(wanted: Any) -> None:
     world = with_a_gpu_each("a1")
     for name, more in (("first", {}), ("holder", wanted), ("last", {})):
         world.submit(job(name, **more))
@@ -228,7 +228,7 @@ def test_what_a_node_has_one_of_is_given_up_by_its_holder_and_kept_for_whom_it_w
 @pytest.mark.parametrize(
     "wanted", [{"cpu_millicores": 4000}, {"ports": (80,)}, {"gpu_thousandths": 1000}], ids=["cpu", "port", "gpu"]
 )
-def test_what_was_made_free_for_one_is_not_for_its_equals(wanted: Any) -> None:
+def test_freed_resource_is_withheld_from_equal_priorities(wanted: Any) -> None:
     world = with_a_gpu_each("a1")
     world.submit(job("low", **wanted))
     world.schedule()
@@ -243,7 +243,7 @@ def test_what_was_made_free_for_one_is_not_for_its_equals(wanted: Any) -> None:
 
 
 @WANTED
-def test_its_holder_is_found_behind_any_number_of_nodes_where_more_important_work_has_it(wanted: Any) -> None:
+def test_preemptible_holder_is_found_among_many_higher_priority_holders(wanted: Any) -> None:
     world = with_a_gpu_each(*(f"a{number:02}" for number in range(12)))
     world.submit(job("top", replicas=11, priority=9, **wanted))
     world.submit(job("low", **wanted))
@@ -254,7 +254,7 @@ def test_its_holder_is_found_behind_any_number_of_nodes_where_more_important_wor
 
 
 @WANTED
-def test_who_lost_what_was_kept_for_it_goes_elsewhere(wanted: Any) -> None:
+def test_job_that_loses_its_nominated_resource_goes_elsewhere(wanted: Any) -> None:
     world = with_a_gpu_each("a1")
     world.submit(job("low", **wanted))
     world.schedule()
@@ -268,7 +268,7 @@ def test_who_lost_what_was_kept_for_it_goes_elsewhere(wanted: Any) -> None:
     assert world.shown("default/high.0")["node"] == "a2"
 
 
-def test_a_whole_gpu_is_made_free_by_those_who_share_one() -> None:
+def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
     world = World()
     world.register("a1", gpus=Gpus(2, "A100"))
     for name, gpu in (("first", 700), ("second", 600), ("third", 300)):
@@ -367,7 +367,7 @@ def keeping(name: str, other: str, key: str = "skerry/node", **changes: Any) -> 
 
 
 @pytest.mark.parametrize("who_minds", ["high", "low"])
-def test_less_important_work_goes_where_only_a_rule_between_workloads_is_in_the_way(who_minds: str) -> None:
+def test_lower_priority_is_preempted_for_an_affinity_conflict_alone(who_minds: str) -> None:
     world = World("a1", "a2")
     low = keeping("low", "high", replicas=4) if who_minds == "low" else job("low", replicas=4)
     high = keeping("high", "low", priority=9) if who_minds == "high" else job("high", priority=9)
@@ -388,7 +388,7 @@ def test_less_important_work_goes_where_only_a_rule_between_workloads_is_in_the_
     assert stopping(world) == []
 
 
-def test_a_rule_about_what_is_as_important_displaces_nobody() -> None:
+def test_affinity_conflict_with_equal_priority_preempts_nothing() -> None:
     world = World("a1", "a2")
     world.submit(job("low", replicas=2, priority=9))
     world.submit(job("other", replicas=2))
@@ -402,9 +402,7 @@ def test_a_rule_about_what_is_as_important_displaces_nobody() -> None:
     [("skerry/node", 20, {"priority": 9}), ("skerry/node", 20, {"available_min": 20}), ("zone", 0, {})],
     ids=["more important", "held by its budget", "on another node of the zone"],
 )
-def test_who_is_in_the_way_is_found_behind_any_number_of_nodes_where_somebody_else_stays_who_is(
-    key: str, others: int, staying: Any
-) -> None:
+def test_preemptible_conflict_is_found_among_many_unpreemptible_ones(key: str, others: int, staying: Any) -> None:
     nodes = [f"a{number:02}" for number in range(21)]
     world = World(*nodes)
     for number, node in enumerate(nodes):
@@ -419,7 +417,7 @@ def test_who_is_in_the_way_is_found_behind_any_number_of_nodes_where_somebody_el
     assert (made.node, [name for name, _ in made.victims or ()]) == ("a20", ["default/low.20"])
 
 
-def test_all_of_a_gang_goes_where_whom_it_displaces_had_to_be_apart_from_it() -> None:
+def test_whole_gang_is_placed_where_its_victims_had_anti_affinity_to_it() -> None:
     world = World("a1")
     world.submit(keeping("low", "high", replicas=3))
     world.schedule()
@@ -432,9 +430,7 @@ def test_all_of_a_gang_goes_where_whom_it_displaces_had_to_be_apart_from_it() ->
 
 
 @pytest.mark.parametrize(("top", "cpu", "is_told"), [(0, 100, True), (0, 600, True), (2, 100, False), (2, 600, False)])
-def test_a_disruption_budget_is_blamed_where_it_keeps_whom_a_rule_minds_and_nobody_else_does(
-    top: int, cpu: int, is_told: bool
-) -> None:
+def test_budget_is_blamed_only_if_it_protects_the_conflicting_workload(top: int, cpu: int, is_told: bool) -> None:
     world = World("a1", "a2", cpu=1000)
     for name, count, changes in (
         ("low", 2, {"available_min": 2, "cpu_millicores": 500}),
@@ -448,10 +444,10 @@ def test_a_disruption_budget_is_blamed_where_it_keeps_whom_a_rule_minds_and_nobo
     assert draft(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/high", world.now_ms)
     assert found is not None
-    assert ("disruption budgets keep less important work in place: default/low" in found["reason"]) == is_told
+    assert ("disruption budgets prevent preemption: default/low" in found["reason"]) == is_told
 
 
-def test_a_disruption_budget_is_not_blamed_where_one_of_a_gang_needs_no_more_than_it_allows() -> None:
+def test_budget_is_not_blamed_if_it_allows_the_victims_of_one_gang_member() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("low", replicas=3, cpu_millicores=500, available_min=1))
     for number, node in enumerate(("a1", "a2", "a2")):

@@ -40,7 +40,7 @@ class Cluster:
         )
 
 
-async def test_a_node_whose_session_broke_is_absent_only_after_its_time_to_dial_again() -> None:
+async def test_disconnected_node_is_absent_only_after_the_reconnect_window() -> None:
     cluster = Cluster()
     presence = cluster.presence()
     await presence.poll()
@@ -56,7 +56,7 @@ async def test_a_node_whose_session_broke_is_absent_only_after_its_time_to_dial_
     assert (presence.absent, cluster.changes) == ((), 2)
 
 
-async def test_a_new_leader_gives_every_node_its_time() -> None:
+async def test_new_leader_gives_every_node_the_reconnect_window() -> None:
     cluster = Cluster()
     cluster.sessions = {}
     presence = cluster.presence()
@@ -67,7 +67,7 @@ async def test_a_new_leader_gives_every_node_its_time() -> None:
     assert presence.absent == ("a1", "a2")
 
 
-async def test_who_tells_its_sessions_is_not_asked_until_it_falls_silent() -> None:
+async def test_replica_that_reports_its_sessions_is_not_polled() -> None:
     cluster = Cluster()
     presence = cluster.presence()
     cluster.sessions = {}

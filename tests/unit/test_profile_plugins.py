@@ -1,4 +1,4 @@
-"""Profiles of other packages: what they are shown, what their answers do, and what wrong ones do not."""
+"""Profile plugins: their inputs, the effect of their results, and their failures."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler import commands, plugins
-from scheduler.engine import Drafter, drafts, place
-from scheduler.engine.flights import request_for
+from scheduler.engine import drafts, place
+from scheduler.engine.drafts import Drafter
 from scheduler.engine.plugins import Nodes, Work, profile
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.engine.selectors import Flags, Int64s
@@ -27,6 +27,7 @@ from scheduler.explain import explain
 from scheduler.model import Rules
 from scheduler.plugins import GROUP, installed
 from scheduler.state import State
+from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
 
 RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
@@ -59,7 +60,7 @@ def nodes_of(world: World, name: str) -> list[str]:
     return sorted(item["node"] for item in shown["allocations"] if item["node"])
 
 
-def test_a_plugin_says_which_nodes_and_which_is_best() -> None:
+def test_plugin_filters_and_scores_nodes() -> None:
     world = world_with(Cool())
     world.submit(job("etl", memory_bytes=3 << 30, node_selector=(("skerry/node", "a"),)))
     world.schedule()
@@ -73,24 +74,24 @@ def test_a_plugin_says_which_nodes_and_which_is_best() -> None:
     assert [(row["node"], row["filter"]) for row in shown["nodes"]][2] == ("c", "profile")
 
 
-def test_who_a_plugin_lets_go_nowhere_speaks_for_no_other_in_a_long_queue() -> None:
+def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
     """It may look at labels: others that ask for the same may pass."""
     world = world_with(Cool())
     for name, labels in (("x", ()), ("y", ()), ("z", (("heat", "any"),))):
         world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=Rules(labels=labels)))
-    with patch.object(drafts, "LINE_MAX", 1):
+    with patch.object(drafts, "LONG_QUEUE_JOBS", 1):
         made = Drafter(world.state).draft(world.now_ms).placements
     assert [(each.allocation, each.node) for each in made] == [("default/z.0", "c")]
 
 
-def test_a_job_that_a_plugin_lets_go_nowhere_is_told_so() -> None:
+def test_explanation_names_the_plugin_that_rejects_all_nodes() -> None:
     world = world_with(SimpleNamespace(filter=lambda nodes, work: np.zeros(len(nodes), dtype=bool)))
     world.submit(job("web"))
     world.schedule()
     shown = explain(world.state, "default/web", world.now_ms)
     assert shown is not None
     assert "4 fail profile" in shown["reason"]
-    assert "choose another profile than cool" in shown["reason"]
+    assert "choose a profile other than cool" in shown["reason"]
 
 
 jobs = st.builds(
@@ -105,7 +106,7 @@ jobs = st.builds(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(jobs, st.integers(1, 6)), min_size=1, max_size=8))
-def test_what_is_remembered_of_a_plugin_changes_no_decision(history: list[tuple[Any, int]]) -> None:
+def test_cached_plugin_results_change_no_decision(history: list[tuple[Any, int]]) -> None:
     world, twin = world_with(Cool()), world_with(Cool())
     kept = Drafter(world.state)
     for spec, count in history:
@@ -168,12 +169,12 @@ def relabels(nodes: Nodes, *_: Any) -> Any:
         (cancels, "CancelledError"),
         (mumbles, "Mumbled"),
         (empties, "no attribute 'clear'"),
-        (lambda nodes, *_: [True] * len(nodes), "no array of so many"),
-        (lambda nodes, *_: np.ones(len(nodes) + 1, dtype=np.int64), "no array of so many"),
-        (lambda nodes, *_: np.ones(len(nodes)), "but float64 of shape (4,)"),
+        (lambda nodes, *_: [True] * len(nodes), "expected an array of"),
+        (lambda nodes, *_: np.ones(len(nodes) + 1, dtype=np.int64), "expected an array of"),
+        (lambda nodes, *_: np.ones(len(nodes)), "but got float64 of shape (4,)"),
     ],
 )
-def test_a_plugin_that_fails_stops_no_placing(answer: Callable[..., Any], complaint: str) -> None:
+def test_failing_plugin_does_not_stop_placement(answer: Callable[..., Any], complaint: str) -> None:
     told: list[str] = []
     world = world_with(SimpleNamespace(filter=answer, score=answer), told)
     world.submit(job("web", replicas=4))
@@ -200,6 +201,8 @@ class Log:
     def warning(self, event: str, **fields: Any) -> None:
         self.told.append(fields)
 
+    info = error = warning
+
 
 def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As an installer lays them out; what cannot be used is left out, and said."""
@@ -218,7 +221,7 @@ def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.M
     assert [fields["profile"] for fields in log.told] == ["gone", "idle", "spread"]
 
 
-def test_a_plugin_that_holds_up_its_replica_is_named_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_plugin_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     entry = EntryPoint("dull", "collections:Counter", GROUP)
     monkeypatch.setattr(plugins, "entry_points", lambda group: [entry])
     monkeypatch.setattr(EntryPoint, "load", lambda _: SimpleNamespace(score=lambda nodes, free, work: free["cpu"] * 0))

@@ -1,4 +1,4 @@
-"""What profiles are for: full nodes and empty ones, even use, GPUs that stay useful; and whose choice counts."""
+"""The effect of each scheduling profile on placement, and the precedence of job, namespace and cluster profiles."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ def given_away(profile: str, seed: int) -> int:
     return 20 * 10_000 - int(free.sum())
 
 
-def test_fragmentation_gives_away_more_gpus_than_the_others() -> None:
+def test_fragmentation_profile_allocates_the_most_gpus() -> None:
     by = {name: sum(given_away(name, seed) for seed in (1, 2)) for name in ("spread", "binpack", "fragmentation")}
     assert by["fragmentation"] > by["binpack"] > by["spread"], by
 
 
-def test_packed_work_leaves_nodes_empty() -> None:
+def test_binpack_leaves_nodes_empty() -> None:
     world = world_by("binpack", *NODES)
     for name in ("web", "api", "etl"):
         world.submit(job(name, replicas=12))
@@ -71,7 +71,7 @@ def on(world: World, name: str) -> list[dict[str, str]]:
     return list(shown["allocations"])
 
 
-def test_balanced_puts_work_for_memory_beside_work_for_processors() -> None:
+def test_balanced_colocates_memory_heavy_and_cpu_heavy_jobs() -> None:
     world = world_by("balanced", "a", "b")
     world.submit(job("cpu", cpu_millicores=3000))
     world.schedule()
@@ -84,7 +84,7 @@ def test_balanced_puts_work_for_memory_beside_work_for_processors() -> None:
     ("cluster", "namespace", "own", "nodes"),
     [("", "", "", 4), ("binpack", "", "", 1), ("binpack", "spread", "", 4), ("", "spread", "binpack", 1)],
 )
-def test_a_jobs_choice_counts_before_its_namespaces_and_that_before_the_clusters(
+def test_job_profile_overrides_namespace_which_overrides_cluster(
     cluster: str, namespace: str, own: str, nodes: int
 ) -> None:
     world = world_by(cluster, *NODES)
@@ -94,7 +94,7 @@ def test_a_jobs_choice_counts_before_its_namespaces_and_that_before_the_clusters
     assert used(world, "web") == nodes
 
 
-def test_another_profile_restarts_nothing() -> None:
+def test_changing_the_profile_restarts_nothing() -> None:
     world = world_by("spread", *NODES)
     world.submit(job("web", replicas=4))
     world.schedule()
@@ -103,7 +103,7 @@ def test_another_profile_restarts_nothing() -> None:
 
 
 @pytest.mark.parametrize("name", ["binpakc", "BinPack", "é"])
-def test_who_misspells_a_profile_is_told_which_there_are(name: str) -> None:
+def test_unknown_profile_error_lists_the_available_ones(name: str) -> None:
     services: Any = SimpleNamespace(state=World().state)
     call: Any = SimpleNamespace(body=msgspec.convert({"profile": name}, ProfileCall))
     with pytest.raises(BadRequest, match=f"there is no profile {name}") as refused:
@@ -111,7 +111,7 @@ def test_who_misspells_a_profile_is_told_which_there_are(name: str) -> None:
     assert refused.value.hint == "use one of balanced, binpack, fragmentation, spread"
 
 
-def test_choices_and_the_usual_work_survive_a_snapshot() -> None:
+def test_profiles_and_typical_gpu_demand_survive_a_snapshot() -> None:
     world = world_by("fragmentation", "a", namespace="default")
     world.submit(job("web", replicas=5, gpu_thousandths=500))
     frozen = world.state.freeze()
@@ -121,7 +121,7 @@ def test_choices_and_the_usual_work_survive_a_snapshot() -> None:
     assert again.world().usual == world.state.world().usual == ((100, 500, 4),)
 
 
-def test_usual_work_is_the_most_frequent_and_changes_seldom() -> None:
+def test_typical_gpu_demand_is_the_most_frequent_and_rarely_changes() -> None:
     usual = Usual()
     for number in range(2 * KINDS_MAX):
         usual.put(number, job(cpu_millicores=number, replicas=8 if number % 2 else 1, gpu_thousandths=500))

@@ -1,4 +1,4 @@
-"""Operators tell by its name which program a replica runs."""
+"""The build version identifies the source code that a replica runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from cluster import program
 
 
-def test_revisions_that_differ_in_one_digit_have_other_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_source_change_alters_the_build_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program, "__file__", str(tmp_path / "cluster" / "program.py"))
     for part in program.PARTS:
         (tmp_path / part / "state").mkdir(parents=True)

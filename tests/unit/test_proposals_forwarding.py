@@ -1,4 +1,4 @@
-"""Proposals: forwarding, retries over a change of leader, and honest outcomes."""
+"""Proposals: forwarding, retries across leader changes, and reported outcomes."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def test_a_follower_forwards_and_hands_back_the_result() -> None:
     assert following.proposed == []
 
 
-async def test_a_call_that_arrives_in_a_later_term_is_not_carried_out() -> None:
+async def test_request_from_an_earlier_term_is_rejected() -> None:
     """Its caller has asked again by then, and perhaps for the opposite since."""
     wire, leading, following = Wire(), Replica("n1"), Replica("n1")
     make("n1", leading, wire)
@@ -124,7 +124,7 @@ async def test_a_call_that_arrives_in_a_later_term_is_not_carried_out() -> None:
     assert leading.proposed == []
 
 
-async def test_without_a_leader_the_answer_is_not_done() -> None:
+async def test_without_a_leader_the_outcome_is_not_done() -> None:
     replica, wire = Replica(None), Wire()
     with pytest.raises(NotLeader) as caught:
         await make("n1", replica, wire).propose(COMMAND, timeout_s=0.05)
@@ -132,7 +132,7 @@ async def test_without_a_leader_the_answer_is_not_done() -> None:
     assert replica.proposed == []
 
 
-async def test_without_a_leader_nobody_waits_for_as_long_as_a_write_may_take(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_a_leader_requests_fail_before_the_write_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proposals_module, "LEADERLESS_S", 0.02)
     async with asyncio.timeout(5):
         with pytest.raises(NotLeader):
@@ -180,7 +180,7 @@ async def test_a_request_that_never_left_is_not_done() -> None:
 @pytest.mark.parametrize(
     ("first", "outcome"), [(OutcomeUnknown("timed out"), "unknown"), (NotLeader("not any more"), "not-done")]
 )
-async def test_what_the_state_refuses_may_have_been_done_by_an_earlier_attempt(first: Exception, outcome: str) -> None:
+async def test_rejection_after_an_unknown_attempt_is_in_doubt(first: Exception, outcome: str) -> None:
     """A taint that was taken back is not there to be taken back again."""
     replica = Replica("n2")
     replica.answers = [first, Applied(8, 3, NodeResult(index=8, node="a1", code="bad-node-mark", message="no taint"))]
@@ -190,7 +190,7 @@ async def test_what_the_state_refuses_may_have_been_done_by_an_earlier_attempt(f
     assert caught.value.outcome == outcome
 
 
-async def test_a_refusal_after_an_open_attempt_stays_unknown() -> None:
+async def test_leader_error_after_an_unknown_attempt_stays_unknown() -> None:
     replica, wire = Replica("n2"), Wire()
     replica.answers = [OutcomeUnknown("timed out"), Overloaded("too much")]
     with pytest.raises(OutcomeUnknown):
@@ -225,7 +225,7 @@ async def test_a_stale_belief_about_the_leader_is_corrected() -> None:
     assert await proposals.propose(COMMAND, timeout_s=5) == DONE
 
 
-async def test_proposals_that_wait_are_bounded() -> None:
+async def test_pending_proposals_are_bounded() -> None:
     replica, wire = Replica("n1"), Wire()
     stuck = asyncio.Event()
 
@@ -246,7 +246,7 @@ async def test_proposals_that_wait_are_bounded() -> None:
     assert proposals.waiting == 0
 
 
-async def test_barriers_asked_together_share_one_round(running: Callable[[Proposals], None]) -> None:
+async def test_concurrent_barriers_share_one_round(running: Callable[[Proposals], None]) -> None:
     replica, wire = Replica("n1"), Wire()
     replica.answers = [11, 12]
     proposals = make("n1", replica, wire)
@@ -282,6 +282,6 @@ async def test_a_barrier_without_a_quorum_fails_in_time(running: Callable[[Propo
         await proposals.barrier(timeout_s=0.1)
 
 
-async def test_garbage_from_a_peer_is_answered_not_raised() -> None:
+async def test_malformed_peer_request_gets_an_error_response() -> None:
     proposals = make("n1", Replica("n1"), Wire())
     assert b"bad-call" in await proposals.serve("propose", b"\xc1garbage")

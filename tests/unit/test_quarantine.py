@@ -110,7 +110,7 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
     ("kind", "module", "function", "changes"),
     [
         (Roller, rolling, "next_step", {"update": Update(unavailable_max=1)}),
-        (Timekeeper, timekeeper, "next_ms", {"kind": "batch", "timetable": Timetable("* * * * *")}),
+        (Timekeeper, timekeeper, "next_ms", {"kind": "batch", "cron": Timetable("* * * * *")}),
         (Evictor, evicting, "tolerated_s", {"tolerations": (Toleration("a", "Exists", "", "NoExecute", 60),)}),
         (Reserver, reserving, "request_for", {"cpu_millicores": 5000}),
         (Reserver, defragmenting, "request_for", {"gpu_thousandths": 2000, "profile": "fragmentation"}),

@@ -1,4 +1,4 @@
-"""Operators' changes of the membership by hand: adding, removing, promoting."""
+"""Operator membership changes: adding, removing and promoting."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
         (RemoveMember("n2"), "n3", "quorum-at-risk"),
     ],
 )
-def test_a_change_that_cannot_end_well_is_refused(change: Change, silent: str, code: str) -> None:
+def test_unsafe_change_is_rejected(change: Change, silent: str, code: str) -> None:
     table = Table(founds=False)
     table.elect("n1")
     table.names = tuple(name for name in table.names if name != silent)
@@ -88,7 +88,7 @@ def test_a_change_that_cannot_end_well_is_refused(change: Change, silent: str, c
     assert table["n1"].configuration == before
 
 
-def test_a_dead_voter_is_removed_and_the_last_one_never() -> None:
+def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
     table = Table(founds=False)
     table.elect("n1")
     table.names = ("n1", "n2")
@@ -112,7 +112,7 @@ def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
     assert table["n4"].votes
 
 
-def test_of_many_that_are_added_at_once_no_more_than_five_come_to_vote() -> None:
+def test_adding_many_members_yields_at_most_five_voters() -> None:
     table = Table(founds=False)
     table.elect("n1")
     for name in ("n4", "n5", "n6"):
@@ -134,7 +134,7 @@ def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
     table.elect("n2")
 
 
-def test_an_initial_replica_that_was_removed_and_invited_again_need_not_be_told_to_join() -> None:
+def test_reinvited_initial_replica_joins_without_join_setting() -> None:
     """With an empty disk it asks whether the others are empty, too, and must hear that they are a cluster."""
     table = Table()
     table.elect("n1")
@@ -145,7 +145,7 @@ def test_an_initial_replica_that_was_removed_and_invited_again_need_not_be_told_
     assert table["n3"].votes
 
 
-def test_a_removed_replica_that_missed_the_last_word_gets_it_again() -> None:
+def test_removal_commit_is_resent_to_removed_replica() -> None:
     """Its answers no longer count for anything, but say what it lacks."""
     table = Table(founds=False)
     table.elect("n1")
@@ -162,7 +162,7 @@ def test_a_removed_replica_that_missed_the_last_word_gets_it_again() -> None:
     assert not table["n1"].progress.keys() - {"n2"}, "then it is left alone"
 
 
-def test_a_removed_store_disturbs_nobody() -> None:
+def test_removed_store_is_ignored() -> None:
     """Dissertation §4.2.3: it does not know that it was removed, and goes on asking for votes."""
     table = Table(founds=False)
     table.elect("n1")

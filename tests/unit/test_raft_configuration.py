@@ -58,7 +58,7 @@ def test_a_joint_index_is_what_both_majorities_reached(sets: Halves, reached: di
     assert jointly_agreed(tuple(tuple(each) for each in sets), reached) == index
 
 
-def test_joint_agreement_and_joint_votes_are_what_counting_each_half_gives() -> None:
+def test_joint_quorum_matches_counting_each_half() -> None:
     voters = "abcd"
     sets = [each for size in (1, 2, 3) for each in combinations(voters, size)]
     for first, second in product(sets, repeat=2):
@@ -78,7 +78,7 @@ def test_joint_agreement_and_joint_votes_are_what_counting_each_half_gives() -> 
             assert jointly_lost(both, votes) == any(no)
 
 
-def test_neighbouring_configurations_cannot_decide_apart() -> None:
+def test_consecutive_configurations_have_overlapping_quorums() -> None:
     """Whatever is agreed without a store in common would be agreed twice (§6, Figure 10)."""
     joint = replace_store(THREE, "n3", D)
     learning = leave_joint(joint)
@@ -96,7 +96,7 @@ def test_neighbouring_configurations_cannot_decide_apart() -> None:
 # -- changes ---------------------------------------------------------------------------------------
 
 
-def test_a_replaced_store_is_out_and_the_new_one_learns() -> None:
+def test_replaced_store_is_retired_and_new_store_is_a_learner() -> None:
     joint = replace_store(THREE, "n3", D)
     assert joint == replace(THREE, voters={"n1": A, "n2": B}, learners={"n3": D}, outgoing=THREE.voters, retired=(C,))
     assert halves(joint) == ((A, B), (A, B, C))
@@ -110,7 +110,7 @@ def test_a_promoted_learner_votes_and_the_old_voters_still_do() -> None:
     assert leave_joint(promote(learning, "n3")).voters == {"n1": A, "n2": B, "n3": D}
 
 
-def test_what_cannot_be_changed_is_refused() -> None:
+def test_invalid_change_is_rejected() -> None:
     joint = replace_store(THREE, "n3", D)
     for impossible in (
         lambda: enter_joint(joint, {"n1": A}, {}),
@@ -138,7 +138,7 @@ def test_a_demoted_voter_votes_until_the_joint_configuration_is_left() -> None:
     assert after.autoleave
 
 
-def test_a_direct_change_leaves_no_two_majorities_apart() -> None:
+def test_simple_change_keeps_majorities_overlapping() -> None:
     """Whatever `change_directly` allows, a majority before and one after share a voter (dissertation §4.1)."""
     everyone = {"n1": A, "n2": B, "n3": C, "n4": D}
     sets = [dict(each) for size in range(1, 5) for each in combinations(everyone.items(), size)]
@@ -171,7 +171,7 @@ def test_retired_stores_are_remembered_up_to_a_bound() -> None:
     ("store", "expected"),
     [(A, Standing.OUTSIDE), (C, Standing.VOTER), (D, Standing.LEARNER), (E, Standing.OUTSIDE)],
 )
-def test_a_store_stands_as_the_configuration_says(store: str, expected: Standing) -> None:
+def test_member_role_follows_the_configuration(store: str, expected: Standing) -> None:
     assert standing(replace_store(THREE, "n3", D), "n3", store) is expected
     assert standing(None, "n3", store) is Standing.EMPTY
 
@@ -179,7 +179,7 @@ def test_a_store_stands_as_the_configuration_says(store: str, expected: Standing
 # -- encodings -------------------------------------------------------------------------------------
 
 
-def test_whether_a_joint_configuration_is_left_by_itself_is_kept() -> None:
+def test_autoleave_flag_is_preserved() -> None:
     held = enter_joint(THREE, {"n1": A}, {}, autoleave=False)
     assert decode_configuration(encode_configuration(held)) == held
     older = msgspec.msgpack.decode(encode_configuration(held))[:-1]
@@ -215,7 +215,7 @@ def test_the_latest_configuration_counts_until_it_is_truncated() -> None:
     assert (history.index, history.current) == (1, THREE)
 
 
-def test_a_snapshots_configuration_stands_for_all_before_it() -> None:
+def test_snapshot_configuration_replaces_earlier_history() -> None:
     history, second = Configurations(), replace_store(THREE, "n3", D)
     history.appended([entry(1, THREE), entry(3, second), entry(9, leave_joint(second))])
     history.rebase(5, THREE)
@@ -224,7 +224,7 @@ def test_a_snapshots_configuration_stands_for_all_before_it() -> None:
     assert history.at(4) is None
 
 
-def test_a_removed_voter_speaks_until_the_joint_configuration_is_left_and_a_replaced_store_no_more() -> None:
+def test_removed_voter_is_banned_after_joint_configuration_and_replaced_store_at_once() -> None:
     removing = remove(THREE, "n3")
     assert (silenced(removing), silenced(leave_joint(removing))) == ((), (C,))
     assert silenced(replace_store(THREE, "n3", D)) == (C,)

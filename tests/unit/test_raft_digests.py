@@ -1,4 +1,4 @@
-"""Comparing states: who is told, who is wrong, who goes on, and how a state that is wrong is replaced."""
+"""Comparing state digests, halting writes and refetching a diverged state."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_equal_digests_change_nothing() -> None:
     assert [core.digest for core in table.cores.values()] == [(16, A)] * 3
 
 
-def test_the_one_in_the_minority_is_told_by_itself_and_nobody_else_changes() -> None:
+def test_only_the_minority_replica_marks_itself_diverged() -> None:
     table = led()
     digested(table, n1=A, n2=A, n3=B)
     table.settle()
@@ -89,7 +89,7 @@ def test_the_one_in_the_minority_is_told_by_itself_and_nobody_else_changes() -> 
     assert not table.seen("n1", ProposalRefused)
 
 
-def test_two_of_five_in_different_ways_are_both_wrong() -> None:
+def test_two_of_five_can_diverge_differently() -> None:
     table = led("n1", "n2", "n3", "n4", "n5")
     digested(table, n1=A, n2=B, n3=C, n4=A, n5=A)
     table.settle()
@@ -112,7 +112,7 @@ def test_no_majority_halts_writes_everywhere_and_a_majority_lifts_it() -> None:
     assert len(table.seen("n1", ProposalRefused)) == 1
 
 
-def test_three_that_differ_stay_halted_and_nobody_gives_its_state_up() -> None:
+def test_three_different_digests_halt_writes_and_discard_no_state() -> None:
     table = led()
     digested(table, n1=A, n2=B, n3=C)
     table.settle()
@@ -133,7 +133,7 @@ def test_a_later_index_with_a_majority_overrules_an_earlier_one_without() -> Non
     assert not any(core.split for core in table.cores.values()), "an old index halts nothing"
 
 
-def test_a_later_digest_alone_lifts_nothing() -> None:
+def test_single_later_digest_does_not_resume_writes() -> None:
     table = led()
     digested(table, 16, n1=A, n2=B)
     table.settle()
@@ -143,7 +143,7 @@ def test_a_later_digest_alone_lifts_nothing() -> None:
     assert table["n2"].split
 
 
-def test_a_voter_whose_store_is_replaced_has_no_say_any_more() -> None:
+def test_digest_of_replaced_store_is_ignored() -> None:
     table = led()
     digested(table, 16, n1=A, n2=B)
     table.settle()
@@ -158,7 +158,7 @@ def test_a_voter_whose_store_is_replaced_has_no_say_any_more() -> None:
         assert table.now <= started + 9 * T
 
 
-def test_digests_of_other_ways_to_work_them_out_are_not_compared() -> None:
+def test_digests_of_different_algorithms_are_not_compared() -> None:
     """During an upgrade: another program cuts and encodes the same state differently."""
     table = led()
     digested(table, n1="f0:aa", n2="f1:bb", n3="f0:aa")
@@ -168,7 +168,7 @@ def test_digests_of_other_ways_to_work_them_out_are_not_compared() -> None:
     assert not comparable("", "f0:aa")
 
 
-def test_who_does_not_answer_is_told_again_and_those_who_did_are_not() -> None:
+def test_digest_is_resent_only_to_silent_peers() -> None:
     table = led()
     digested(table, n1=A, n2=A)
     table.take(lambda sender, to, message: "n3" in (sender, to))
@@ -182,7 +182,7 @@ def test_who_does_not_answer_is_told_again_and_those_who_did_are_not() -> None:
     assert asked == [("n3", DigestReport(16, A, asks=True))]
 
 
-def test_an_answer_is_not_answered() -> None:
+def test_digest_reply_gets_no_reply() -> None:
     table = led()
     digested(table, n1=A, n2=A)
     table.take()
@@ -192,7 +192,7 @@ def test_an_answer_is_not_answered() -> None:
     assert table.mail == [("n2", "n1", DigestReport(16, A, asks=False))]
 
 
-def test_a_store_that_nobody_named_has_no_say() -> None:
+def test_digest_of_unknown_store_is_ignored() -> None:
     table = led()
     digested(table, n1=A)
     table.receive("n2", "n1", DigestReport(16, B, asks=False), store="9" * 32)
@@ -212,7 +212,7 @@ def test_only_the_newest_digests_are_remembered() -> None:
 
 
 @pytest.mark.parametrize("digest", ["", "aa", "f0:", ":aa", "f0:AA", "f0:" + "a" * 65])
-def test_what_is_no_digest_is_no_message(digest: str) -> None:
+def test_malformed_digest_fails_to_decode(digest: str) -> None:
     raw = msgspec.msgpack.encode(DigestReport(16, digest, asks=False))
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(raw, type=Message)
@@ -221,7 +221,7 @@ def test_what_is_no_digest_is_no_message(digest: str) -> None:
 # -- a leader in the minority ----------------------------------------------------------------------
 
 
-def test_a_leader_in_the_minority_hands_over_to_one_of_the_majority() -> None:
+def test_diverged_leader_transfers_to_a_majority_voter() -> None:
     table = led()
     digested(table, n1=B, n2=A, n3=A)
     table.read("n1", 1)
@@ -231,7 +231,7 @@ def test_a_leader_in_the_minority_hands_over_to_one_of_the_majority() -> None:
     assert not table.seen("n1", HandedOver), "nobody asked for it"
 
 
-def test_it_takes_no_proposal_and_confirms_no_read_meanwhile() -> None:
+def test_diverged_leader_rejects_proposals_and_reads() -> None:
     table = led()
     digested(table, n2=A, n3=A)
     table.settle()
@@ -243,7 +243,7 @@ def test_it_takes_no_proposal_and_confirms_no_read_meanwhile() -> None:
     assert [effect.id for effect in table.seen("n1", ReadRefused)] == [1, 2]
 
 
-def test_it_tries_again_with_another_after_an_election_timeout() -> None:
+def test_diverged_leader_retries_transfer_after_election_timeout() -> None:
     table = led()
     digested(table, n2=A, n3=A)
     table.settle()
@@ -283,7 +283,7 @@ def test_the_follower_asks_its_leader_for_a_newer_snapshot_than_its_own() -> Non
     assert [message for _, _, message in table.mail if isinstance(message, RefetchRequest)], "messages may be lost"
 
 
-def test_a_leader_without_one_takes_it_and_one_with_one_sends_it_beside_the_entries() -> None:
+def test_leader_takes_snapshot_if_needed_and_sends_it_alongside_entries() -> None:
     table = led()
     last = applied(table, 4)
     diverged_follower(table)
@@ -298,7 +298,7 @@ def test_a_leader_without_one_takes_it_and_one_with_one_sends_it_beside_the_entr
     assert [to for _, to, message in table.mail if isinstance(message, Append) and message.entries] == ["n2", "n3"]
 
 
-def test_where_nothing_is_newer_the_leader_makes_it_so() -> None:
+def test_leader_appends_noop_to_get_a_newer_snapshot() -> None:
     """An idle cluster, and the wrong snapshot is of its very last entry: a restart must find the right one first."""
     table = led()
     last = applied(table, 4)
@@ -317,7 +317,7 @@ def test_where_nothing_is_newer_the_leader_makes_it_so() -> None:
     assert table["n1"].last_index == last + 1, "once is enough"
 
 
-def test_the_state_is_replaced_the_log_stays_and_what_follows_is_applied_again() -> None:
+def test_refetch_replaces_state_keeps_log_and_reapplies_entries() -> None:
     table = led()
     last = applied(table, 4)
     diverged_follower(table)
@@ -334,7 +334,7 @@ def test_the_state_is_replaced_the_log_stays_and_what_follows_is_applied_again()
     table.step("n3", ApplyDone(table.now, last))
 
 
-def test_a_snapshot_that_is_no_newer_than_its_own_is_not_taken_for_one() -> None:
+def test_refetch_ignores_snapshot_that_is_not_newer() -> None:
     table = led()
     last = applied(table, 4)
     table.step("n3", SnapshotTaken(table.now, snapshot_of(table, "n3", last)))
@@ -357,7 +357,7 @@ def test_the_next_digest_of_the_new_state_is_compared_again() -> None:
     assert table["n3"].diverged
 
 
-def test_a_digest_of_a_state_that_is_given_up_says_nothing() -> None:
+def test_digest_of_discarded_state_is_ignored() -> None:
     table = led()
     diverged_follower(table)
     table.take()
@@ -366,7 +366,7 @@ def test_a_digest_of_a_state_that_is_given_up_says_nothing() -> None:
     assert table["n3"].digest == (16, B)
 
 
-def test_a_leader_whose_own_state_is_wrong_sends_it_to_nobody() -> None:
+def test_diverged_leader_does_not_serve_refetch() -> None:
     table = led()
     applied(table, 4)
     table.step("n1", StateDropped(table.now))
@@ -374,7 +374,7 @@ def test_a_leader_whose_own_state_is_wrong_sends_it_to_nobody() -> None:
     assert not table.seen("n1", TakeSnapshot)
 
 
-def test_the_transfer_ends_when_nobody_asks_for_it_any_more() -> None:
+def test_refetch_transfer_ends_when_requests_stop() -> None:
     table = led()
     last = applied(table, 4)
     table.step("n1", SnapshotTaken(table.now, snapshot_of(table, "n1", last)))
@@ -386,7 +386,7 @@ def test_the_transfer_ends_when_nobody_asks_for_it_any_more() -> None:
     assert not table["n1"].is_sending(snapshot_of(table, "n1", last).id)
 
 
-def test_who_passed_over_an_index_works_its_digest_out_when_asked_while_it_still_can() -> None:
+def test_skipped_digest_is_computed_on_request_if_still_current() -> None:
     """It restarted, or installed a snapshot of that very index."""
     table = led()
     last = applied(table, 4)
@@ -397,7 +397,7 @@ def test_who_passed_over_an_index_works_its_digest_out_when_asked_while_it_still
     assert table.seen("n2", TakeDigest) == [TakeDigest(last)], "that state is gone"
 
 
-def test_a_halted_cluster_compares_what_is_applied_now() -> None:
+def test_halted_cluster_compares_at_the_applied_index() -> None:
     """The third has no digest of the index at which two differ: only a new comparison can show who is right."""
     table = led()
     last = applied(table, 4)
@@ -416,7 +416,7 @@ def test_a_halted_cluster_compares_what_is_applied_now() -> None:
     assert list(told(table, Diverged)) == ["n2"]
 
 
-def test_who_diverges_again_right_after_it_was_healed_is_sent_a_newer_one() -> None:
+def test_replica_that_diverges_again_gets_a_newer_snapshot() -> None:
     """The leader may not have noticed yet that the first transfer is over."""
     table = led()
     last = applied(table, 4)

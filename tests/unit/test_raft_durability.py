@@ -32,7 +32,7 @@ def test_a_write_counts_when_it_completed_and_not_before() -> None:
     assert (own.index, own.oldest_write_ns) == (3, None)
 
 
-def test_one_completion_may_stand_for_several_merged_writes() -> None:
+def test_one_completion_covers_several_merged_writes() -> None:
     own = Durability(0)
     for last in (1, 2, 3):
         own.begin(last, last == 2, 0)
@@ -82,7 +82,7 @@ def test_an_entry_that_was_overwritten_and_came_back_waits_for_its_own_write() -
     assert own.index == 5
 
 
-def test_overwriting_takes_back_what_was_durable() -> None:
+def test_overwriting_lowers_the_durable_index() -> None:
     own = Durability(9)
     own.overwritten(6)
     assert own.index == 5
@@ -122,7 +122,7 @@ def test_votes_and_vote_requests_wait_for_the_disk() -> None:
     assert [mail[2] for mail in table.mail] == [VoteReply(2, True, False)]
 
 
-def test_a_term_that_is_not_durable_is_not_spoken_of_even_in_a_refusal() -> None:
+def test_rejection_waits_until_the_term_is_durable() -> None:
     table = Table(logs={"n1": [1, 1]})
     effects = table.receive("n2", "n1", VoteRequest(9, 1, 1, False, False))
     replies = [effect for effect in effects if isinstance(effect, Send)]
@@ -187,7 +187,7 @@ def test_a_heartbeat_is_answered_while_the_disk_is_busy() -> None:
     assert [mail[2] for mail in table.mail] == [AppendReply(2, True, 2, 0, 0, 9)]
 
 
-def test_a_leader_whose_own_write_hangs_steps_down_and_does_not_stand_again() -> None:
+def test_leader_with_hung_write_steps_down_and_does_not_campaign() -> None:
     table = Table()
     table.elect("n1")
     table.step("n1", Proposed(table.now, (Proposal(1, b"a"),)))
@@ -220,7 +220,7 @@ def test_a_sole_voter_stays_though_its_write_hangs_also_with_learners() -> None:
     assert table["n1"].next_deadline_ns() > table.now, "and is not woken for it again and again"
 
 
-def test_it_steps_down_to_the_moment_and_sends_nothing_that_renews_anything_after_it() -> None:
+def test_leader_with_hung_write_steps_down_on_time_and_stops_heartbeats() -> None:
     table = Table(heartbeat_ns=T - 1)
     table.elect("n1")
     table.propose("n1", b"a")
@@ -245,7 +245,7 @@ def test_it_steps_down_to_the_moment_and_sends_nothing_that_renews_anything_afte
     assert not table.seen("n1", ReadReady)
 
 
-def test_a_late_answer_confirms_nothing_once_the_write_has_hung_too_long() -> None:
+def test_late_reply_confirms_no_read_after_disk_timeout() -> None:
     """The answers of the round come before the timer: whichever is first, the read is not confirmed."""
     table = Table()
     table.elect("n1")

@@ -32,7 +32,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date(
     assert [mail[2].granted for mail in table.mail] == [granted]
 
 
-def test_one_vote_a_term_and_the_same_one_again() -> None:
+def test_one_vote_per_term_and_repeat_request_is_granted() -> None:
     """§5.2: repeated requests get the same answer."""
     table = Table()
     for sender in ("n2", "n3", "n2"):
@@ -101,7 +101,7 @@ def test_a_pre_vote_changes_no_term_anywhere() -> None:
     assert [mail[2] for mail in table.mail] == [VoteReply(2, True, True)] * 2
 
 
-def test_a_replica_that_returns_deposes_nobody() -> None:
+def test_returning_replica_does_not_depose_the_leader() -> None:
     """A replica cut off for long tries and tries, and has raised no term when it is back."""
     table = Table()
     table.elect("n1")
@@ -126,7 +126,7 @@ def test_votes_are_refused_while_a_leader_is_heard() -> None:
     assert table["n1"].role == "leader", "the leader itself sticks, too"
 
 
-def test_stickiness_ends_a_timeout_after_the_last_word_of_the_leader() -> None:
+def test_stickiness_ends_one_timeout_after_last_leader_contact() -> None:
     table = Table()
     table.elect("n1")
     heard = table.now
@@ -244,14 +244,14 @@ def test_a_late_refusal_of_an_earlier_term_ends_no_later_candidacy() -> None:
     assert table["n1"].role == "follower"
 
 
-def test_a_higher_term_in_any_answer_ends_a_candidacy_or_an_office() -> None:
+def test_higher_term_in_any_reply_makes_candidate_or_leader_step_down() -> None:
     table = Table()
     table.elect("n1")
     table.receive("n2", "n1", AppendReply(8, False, 1, 0, 2, 0))
     assert (table["n1"].role, table["n1"].term, table["n1"].voted_for) == ("follower", 8, None)
 
 
-def test_a_refused_pre_vote_of_a_newer_term_is_learnt_from() -> None:
+def test_newer_term_in_rejected_pre_vote_is_adopted() -> None:
     """Or a replica with a short log and a high term would never let the others elect."""
     table = Table(hard={"n3": HardState(6, None)}, logs={"n1": [1, 1], "n2": [1, 1]})
     table.now = 2 * T
@@ -265,7 +265,7 @@ def test_a_refused_pre_vote_of_a_newer_term_is_learnt_from() -> None:
     assert table["n1"].term == 7
 
 
-def test_votes_that_nobody_was_asked_for_yet_elect_only_when_the_term_is_durable() -> None:
+def test_early_votes_elect_only_once_the_term_is_durable() -> None:
     table = Table()
     table.now += 2 * T
     table.tick("n1")
@@ -307,7 +307,7 @@ def test_a_single_voter_elects_itself_at_once() -> None:
     assert (table["n1"].role, table["n1"].commit_index) == ("leader", 2)
 
 
-def test_the_leader_beats_four_times_a_timeout() -> None:
+def test_leader_sends_four_heartbeats_per_timeout() -> None:
     table = Table()
     table.elect("n1")
     table.tick("n1", table.now)
@@ -319,7 +319,7 @@ def test_the_leader_beats_four_times_a_timeout() -> None:
     assert 8 <= len(beats) <= 14
 
 
-def test_a_candidate_that_only_a_newer_configuration_names_gets_a_vote_and_has_none() -> None:
+def test_unknown_candidate_gets_a_vote_but_its_own_vote_is_ignored() -> None:
     """Dissertation §4.1: who missed a change must not stand in the way of those who made it."""
     table = Table()
     table.now = 2 * T
@@ -337,7 +337,7 @@ def test_an_early_tick_does_nothing() -> None:
     assert table.step("n1", Tick(T - 1)) == []
 
 
-def test_of_two_that_notice_together_one_withdraws_and_the_vote_is_not_split() -> None:
+def test_one_of_two_simultaneous_pre_candidates_withdraws() -> None:
     table = Table()
     table.now = 2 * T
     for name in ("n1", "n2"):
@@ -349,7 +349,7 @@ def test_of_two_that_notice_together_one_withdraws_and_the_vote_is_not_split() -
     assert table["n1"].leader == "n2"
 
 
-def test_a_trial_candidate_that_nobody_answered_does_not_stand_in_the_way() -> None:
+def test_unanswered_pre_candidate_does_not_block_another() -> None:
     table = Table()
     table.now = 2 * T
     table.tick("n2")
@@ -362,7 +362,7 @@ def test_a_trial_candidate_that_nobody_answered_does_not_stand_in_the_way() -> N
     assert (table["n1"].role, table["n2"].leader) == ("leader", "n1")
 
 
-def test_who_is_asked_by_one_with_a_shorter_log_stands_without_waiting_longer() -> None:
+def test_pre_vote_request_with_shorter_log_triggers_campaign() -> None:
     table = Table(logs={"n1": [1], "n2": [1, 1], "n3": [1]})
     table.now = T
     table.receive("n1", "n2", VoteRequest(2, 1, 1, True, False))
@@ -383,7 +383,7 @@ def test_a_leader_whose_process_ended_is_not_waited_for() -> None:
     assert (table["n2"].role, table["n1"].leader, table.now) == ("leader", "n2", beats)
 
 
-def test_one_replica_that_takes_the_leader_for_gone_deposes_nobody() -> None:
+def test_false_leader_gone_report_does_not_depose_the_leader() -> None:
     table = Table()
     table.elect("n3")
     table.now += T // 8
@@ -397,7 +397,7 @@ def test_one_replica_that_takes_the_leader_for_gone_deposes_nobody() -> None:
     assert (table["n1"].role, table["n1"].leader) == ("follower", "n3"), "any message of the leader cancels it"
 
 
-def test_a_peer_that_is_not_the_leader_may_go() -> None:
+def test_exit_of_another_follower_starts_no_election() -> None:
     table = Table()
     table.elect("n3")
     table.step("n1", PeerGone(table.now, "n2"))

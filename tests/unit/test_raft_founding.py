@@ -31,11 +31,11 @@ def _ask_all(table: Table) -> None:
             table.tick(name, max(table.now, table[name].next_deadline_ns()))
 
 
-def test_three_empty_replicas_found_one_cluster_and_elect_its_founder() -> None:
+def test_three_empty_replicas_bootstrap_and_elect_the_first() -> None:
     table = Table(logs=dict(EMPTY))
     _ask_all(table)
     table.settle()
-    assert table["n1"].role == "leader", "the founder does not wait for a time-out"
+    assert table["n1"].role == "leader", "the founder does not wait for a timeout"
     table.tick("n1")
     table.settle()
     configurations = [table[name].configuration for name in table.names]
@@ -46,7 +46,7 @@ def test_three_empty_replicas_found_one_cluster_and_elect_its_founder() -> None:
     assert [table[name].commit_index for name in table.names] == [2, 2, 2]
 
 
-def test_nothing_is_founded_while_one_initial_voter_is_silent() -> None:
+def test_no_bootstrap_while_an_initial_voter_is_silent() -> None:
     table = Table(logs=dict(EMPTY))
     for _ in range(20):
         _ask_all(table)
@@ -54,7 +54,7 @@ def test_nothing_is_founded_while_one_initial_voter_is_silent() -> None:
     assert [table[name].configuration for name in table.names] == [None, None, None]
 
 
-def test_only_the_first_of_the_initial_voters_founds() -> None:
+def test_only_the_first_initial_voter_bootstraps() -> None:
     table = Table(logs=dict(EMPTY))
     for _ in range(5):
         table.tick("n2")
@@ -77,7 +77,7 @@ def test_an_empty_replica_never_votes_and_takes_no_entries() -> None:
     assert table["n1"].term == 0
 
 
-def test_a_formed_replica_offers_entry_1_to_the_empty_store_that_it_names() -> None:
+def test_bootstrapped_replica_sends_entry_1_to_a_listed_empty_store() -> None:
     table = Table(logs={"n3": None})
     table.tick("n3")
     table.settle()
@@ -87,14 +87,14 @@ def test_a_formed_replica_offers_entry_1_to_the_empty_store_that_it_names() -> N
     assert table["n3"].last_index == 2
 
 
-def test_a_question_of_an_unknown_store_is_answered_without_the_log() -> None:
+def test_request_from_unknown_store_does_not_get_entry_1() -> None:
     table = Table(logs={"n3": None})
     for _ in range(3):
         table.receive("n3", "n1", FoundingQuestion("f" * 32), "f" * 32)
         assert [mail[2] for mail in table.take()] == [FoundingAnswer(store_of("n1"), False, "f" * 32)]
 
 
-def test_one_that_is_awaited_and_wants_to_found_hears_that_there_is_a_cluster() -> None:
+def test_invited_replica_learns_that_a_cluster_exists() -> None:
     table = Table(("n1",))
     table.elect("n1")
     question = FoundingQuestion("f" * 32)
@@ -105,12 +105,12 @@ def test_one_that_is_awaited_and_wants_to_found_hears_that_there_is_a_cluster() 
     assert [mail[2] for mail in table.take()] == [FoundingAnswer(store_of("n1"), False, "f" * 32, "n1")]
 
 
-def test_a_question_in_the_name_of_another_store_is_not_answered() -> None:
+def test_request_with_mismatched_store_id_is_ignored() -> None:
     table = Table(logs={"n3": None})
     assert table.receive("n3", "n1", FoundingQuestion(store_of("n3")), "f" * 32) == []
 
 
-def test_a_word_to_the_store_that_was_here_before_founds_nothing() -> None:
+def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
     """The others were empty when they said so; the cluster was founded meanwhile, and the founder's disk was lost."""
     table = Table(logs=dict(EMPTY))
     _ask_all(table)
@@ -125,7 +125,7 @@ def test_a_word_to_the_store_that_was_here_before_founds_nothing() -> None:
     assert table["n1"].configuration is not None, "they are empty still, and say so to the new store"
 
 
-def test_a_wiped_founder_does_not_found_again() -> None:
+def test_wiped_first_voter_does_not_bootstrap_again() -> None:
     table = Table(logs={"n1": None})
     table.cores["n1"] = Core(
         CoreConfig(id="n1", store_id="e" * 32, peers=table.names), Recovered(HardState(0, None), ()), FixedDice(1), 0
@@ -148,7 +148,7 @@ def test_a_wiped_founder_does_not_found_again() -> None:
     ],
     ids=["garbage", "another index", "a command", "another store", "without its sender", "another shape"],
 )
-def test_an_offer_that_is_not_entry_1_for_this_store_is_ignored(entry: Entry) -> None:
+def test_invalid_bootstrap_entry_is_ignored(entry: Entry) -> None:
     table = Table(logs=dict(EMPTY))
     assert table.receive("n2", "n1", Founding(entry)) == []
     assert table["n1"].configuration is None
@@ -163,7 +163,7 @@ def test_entry_1_is_acknowledged_when_it_is_durable() -> None:
     assert [(send.message, send.after_persist) for send in sends] == [(AppendReply(1, True, 1, 0, 0, 0), True)]
 
 
-def test_the_founder_stands_for_election_only_with_a_majority_able_to_vote() -> None:
+def test_first_campaign_waits_until_a_majority_has_entry_1() -> None:
     table = Table(logs=dict(EMPTY))
     _ask_all(table)
     table.deliver()
@@ -175,7 +175,7 @@ def test_the_founder_stands_for_election_only_with_a_majority_able_to_vote() -> 
     assert table["n1"].role == "pre-candidate"
 
 
-def test_a_store_that_its_log_does_not_name_does_not_stand_for_election() -> None:
+def test_store_missing_from_its_configuration_does_not_campaign() -> None:
     names = ("n1", "n2", "n3")
     config = CoreConfig(id="n1", store_id="f" * 32, peers=names)
     core = Core(config, Recovered(HardState(1, None), log_of(names, [1])), FixedDice(1), 0)
@@ -186,7 +186,7 @@ def test_a_store_that_its_log_does_not_name_does_not_stand_for_election() -> Non
 
 
 @pytest.mark.parametrize("retired", ["n1", "n2"])
-def test_a_store_that_took_a_damaged_ones_place_takes_no_part_in_founding(retired: str) -> None:
+def test_replacement_for_corrupt_store_does_not_bootstrap(retired: str) -> None:
     """Three empty stores, one of which had a log: that would found a second cluster over the first."""
     table = Table(logs=dict(EMPTY))
     table.config = {"founds": False}
@@ -198,12 +198,12 @@ def test_a_store_that_took_a_damaged_ones_place_takes_no_part_in_founding(retire
     assert [table[name].configuration for name in table.names] == [None, None, None]
 
 
-def test_messages_before_founding_are_ignored_from_strangers() -> None:
+def test_bootstrap_messages_from_unknown_senders_are_ignored() -> None:
     table = Table(logs=dict(EMPTY))
     assert table.step("n1", Received(0, "n7", FoundingQuestion("f" * 32), "f" * 32)) == []
 
 
-def test_a_single_replica_founds_itself() -> None:
+def test_single_replica_bootstraps_alone() -> None:
     table = Table(names=("n1",), logs={"n1": None})
     table.tick("n1")
     table.settle()

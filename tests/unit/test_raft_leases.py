@@ -1,4 +1,4 @@
-"""Reads by lease (DESIGN.md §3 of the project): what a leader may answer alone, and what a new one waits for."""
+"""Lease reads and follower reads, and how long a new leader waits before it commits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raft.messages import CONFIGURATION, Append, Configuration, Entry, ReadAnswe
 from tests.support.raft_table import MS, T, Table, store_of
 
 LEASE = 4 * T
-"""Far above the election time-out, so that nothing but the rules of leases keeps reads and commits apart."""
+"""Far above the election timeout, so that nothing but the rules of leases keeps reads and commits apart."""
 
 
 def led(**config: Any) -> Table:
@@ -45,7 +45,7 @@ def read(table: Table, name: str, number: int = 1) -> list[Effect]:
 # -- the leader ------------------------------------------------------------------------------------
 
 
-def test_a_committed_entry_vouches_for_a_lease_from_when_it_was_made() -> None:
+def test_lease_starts_when_the_committed_entry_was_appended() -> None:
     table = led()
     core = table["n1"]
     made = table.now
@@ -61,7 +61,7 @@ def test_a_committed_entry_vouches_for_a_lease_from_when_it_was_made() -> None:
     assert read(table, "n1", 3) == [ReadReady(3, core.commit_index, by_lease=True)]
 
 
-def test_no_entry_is_made_for_reads_while_the_disk_is_full() -> None:
+def test_lease_is_not_renewed_while_the_disk_is_full() -> None:
     """What room there is belongs to terms and votes; the others are asked instead."""
     table = led()
     core = table["n1"]
@@ -75,7 +75,7 @@ def test_no_entry_is_made_for_reads_while_the_disk_is_full() -> None:
     assert core.last_index == last + 1
 
 
-def test_who_wants_to_know_that_it_leads_gets_a_round_whatever_the_lease() -> None:
+def test_leadership_check_uses_a_quorum_round_despite_the_lease() -> None:
     table = led()
     table.propose("n1", b"x")
     table.settle()
@@ -100,7 +100,7 @@ def test_a_new_leader_commits_nothing_while_the_old_ones_lease_may_last() -> Non
     assert table["n2"].commit_index == table["n2"].last_index
 
 
-def test_the_first_leader_of_all_need_not_wait() -> None:
+def test_first_leader_does_not_wait() -> None:
     table = Table(lease_ns=LEASE, logs={"n1": None, "n2": None, "n3": None})
     for name in table.names:
         table.tick(name, table.now)
@@ -111,7 +111,7 @@ def test_the_first_leader_of_all_need_not_wait() -> None:
     assert table["n1"].commit_index == table["n1"].last_index
 
 
-def test_a_replica_that_began_anew_counts_from_then() -> None:
+def test_restarted_replica_waits_from_its_start_time() -> None:
     table = led()
     table.start("n2")
     began = table.now
@@ -121,7 +121,7 @@ def test_a_replica_that_began_anew_counts_from_then() -> None:
     assert table["n2"].commit_index == table["n2"].last_index
 
 
-def test_who_is_handed_the_leadership_need_not_wait_and_who_gave_it_away_reads_alone_no_more() -> None:
+def test_transfer_releases_the_lease_so_the_successor_does_not_wait() -> None:
     table = led()
     table.propose("n1", b"x")
     table.settle()
@@ -133,7 +133,7 @@ def test_who_is_handed_the_leadership_need_not_wait_and_who_gave_it_away_reads_a
     assert table["n2"].commit_index == table["n2"].last_index
 
 
-def test_a_leaders_own_setting_comes_into_the_configuration_and_counts_when_committed() -> None:
+def test_leader_writes_its_lease_setting_into_the_configuration() -> None:
     table = Table()
     table.elect("n1")
     assert table["n1"].configuration == table["n1"].committed_configuration
@@ -163,7 +163,7 @@ def test_while_a_change_of_the_lease_is_not_committed_both_count() -> None:
 # -- followers -------------------------------------------------------------------------------------
 
 
-def test_a_follower_asks_its_leader_and_answers_itself() -> None:
+def test_follower_serves_read_with_index_from_leader() -> None:
     table = Table()
     table.elect("n1")
     assert [type(effect) for effect in read(table, "n2", 5)] == [type(table.effects["n2"][-1])]
@@ -171,7 +171,7 @@ def test_a_follower_asks_its_leader_and_answers_itself() -> None:
     assert table.seen("n2", ReadReady) == [ReadReady(5, table["n1"].commit_index)]
 
 
-def test_a_lost_question_is_asked_again_and_an_answer_covers_those_before_it() -> None:
+def test_lost_read_request_is_retried_and_response_covers_earlier_ones() -> None:
     table = Table()
     table.elect("n1")
     read(table, "n2", 1)
@@ -188,7 +188,7 @@ def test_a_lost_question_is_asked_again_and_an_answer_covers_those_before_it() -
     assert [effect.id for effect in table.seen("n2", ReadReady)] == [1, 2]
 
 
-def test_a_followers_reads_end_with_its_leader_or_move_to_the_next_one() -> None:
+def test_follower_reads_fail_or_move_when_the_leader_changes() -> None:
     table = Table()
     table.elect("n1")
     read(table, "n2", 1)
@@ -288,7 +288,7 @@ def test_no_read_by_lease_misses_what_was_acknowledged_before() -> None:
     assert sum(world.leaders for world in worlds) > 30
 
 
-def test_a_leader_that_does_not_wait_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipping_the_lease_wait_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Leases.take_office
 
     def take_office(self: Leases) -> None:

@@ -28,7 +28,7 @@ def test_extending_and_truncating_keep_terms_sizes_and_hashes_in_step() -> None:
     assert log.hash_at(5) == Log(_entries(1, 1, 2, 4, 4)).hash_at(5)
 
 
-def test_the_hash_written_out_in_extend_is_next_hash() -> None:
+def test_inlined_hash_in_extend_equals_next_hash() -> None:
     entries = [Entry(3, index, index % 3, bytes([index]) * index) for index in range(1, 20)]
     log, rolling = Log(entries), HASH_START
     for entry in entries:
@@ -76,7 +76,7 @@ def test_runs_of_terms_are_found_by_bisection() -> None:
             assert log.last_index_of_term(term, upto) == (found[-1] if found else 0), (term, upto)
 
 
-def test_a_log_can_start_behind_a_base() -> None:
+def test_log_can_start_after_a_base() -> None:
     log = Log(_entries(5, 6, first=11), Base(10, 4, 77))
     assert (log.first_index, log.last_index, log.term_at(10), log.term_at(9)) == (11, 12, 4, 0)
     assert log.matches(10, 4)
@@ -85,7 +85,7 @@ def test_a_log_can_start_behind_a_base() -> None:
     assert log.slice(13, 12) == ()
 
 
-def test_marks_name_every_index_of_a_short_range_and_every_64th_of_a_long_one() -> None:
+def test_hash_samples_cover_short_ranges_fully_and_long_ones_every_64th() -> None:
     log = Log(_entries(*[1] * 300))
     assert [index for index, _ in log.marks(3, 10)] == list(range(3, 11))
     assert [index for index, _ in log.marks(3, 200)] == [64, 128, 192, 200]

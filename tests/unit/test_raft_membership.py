@@ -1,4 +1,4 @@
-"""Membership by hand: n3's disk is lost, and it comes back under the same id with store D."""
+"""Store replacement: n3 loses its disk and returns with the same replica id and the new store D."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_wiped_replica_comes_back_as_learner_and_then_as_voter() -> None:
     assert len({table[name].log.hash_at(table["n1"].last_index) for name in table.names}) == 1
 
 
-def test_the_joint_step_out_needs_no_more_than_the_two_that_are_left() -> None:
+def test_two_remaining_voters_can_commit_the_joint_configuration() -> None:
     table = Table()
     table.elect("n1")
     table.wipe("n3", D)
@@ -102,7 +102,7 @@ def test_the_joint_step_out_needs_no_more_than_the_two_that_are_left() -> None:
     assert table["n1"].commit_index == table["n1"].last_index
 
 
-def test_one_round_of_questions_is_not_enough_and_a_live_store_is_not_replaced() -> None:
+def test_replacement_needs_repeated_requests_and_a_silent_old_store() -> None:
     """A late message of a disk that is gone, or a second process under a live one's id, changes nothing."""
     table = Table()
     table.elect("n1")
@@ -119,7 +119,7 @@ def test_one_round_of_questions_is_not_enough_and_a_live_store_is_not_replaced()
     assert table["n1"].configuration == FOUNDED
 
 
-def test_a_request_in_the_name_of_another_store_or_of_nobody_is_not_heard() -> None:
+def test_join_request_with_wrong_store_or_unknown_id_is_ignored() -> None:
     table = Table()
     table.elect("n1")
     for _ in range(12):
@@ -131,7 +131,7 @@ def test_a_request_in_the_name_of_another_store_or_of_nobody_is_not_heard() -> N
     assert table["n1"].configuration == FOUNDED
 
 
-def test_a_retired_store_is_never_taken_in_again() -> None:
+def test_retired_store_never_rejoins() -> None:
     table = formed(LEAVING, LEARNING)
     table.elect("n1", ("n1", "n2"))
     table.wipe("n3", C)
@@ -183,7 +183,7 @@ def test_an_empty_replica_gives_no_vote(pre: bool) -> None:
     assert table["n3"].term == 0
 
 
-def test_a_learner_does_not_stand_for_election() -> None:
+def test_learner_does_not_campaign() -> None:
     table = formed(LEAVING, LEARNING)
     for _ in range(5):
         table.tick("n3")
@@ -238,7 +238,7 @@ def test_a_learners_copy_counts_for_nothing() -> None:
     assert core.commit_index == index
 
 
-def test_what_a_replaced_store_says_counts_for_nothing() -> None:
+def test_replies_from_a_replaced_store_are_ignored() -> None:
     table = Table()
     core = _led(table)
     table.propose("n1", b"x")
@@ -311,7 +311,7 @@ def test_a_newer_term_in_the_answer_of_a_replaced_store_deposes_nobody() -> None
     assert table["n1"].term == 9
 
 
-def test_a_learner_alone_does_not_keep_a_leader_in_office() -> None:
+def test_learner_does_not_count_for_check_quorum() -> None:
     table = formed(LEAVING, LEARNING)
     table.elect("n1", ("n1", "n2"))
     for _ in range(8):
@@ -358,7 +358,7 @@ def test_a_learner_whose_round_took_longer_than_an_election_timeout_gets_another
     assert table["n1"].configuration == RETURNING
 
 
-def test_the_new_voter_that_is_wiped_meanwhile_does_not_hold_the_joint_step() -> None:
+def test_wiping_the_new_voter_does_not_block_the_joint_configuration() -> None:
     table = formed(LEAVING, LEARNING, RETURNING)
     table.elect("n1", ("n1", "n2"))
     table.wipe("n3", "e" * 32)
@@ -385,7 +385,7 @@ def test_a_configuration_counts_when_it_is_appended_and_no_longer_when_it_is_tru
     assert table["n1"].configuration == FOUNDED
 
 
-def test_a_voter_that_falls_back_to_learner_stops_standing_for_election() -> None:
+def test_demoted_voter_stops_campaigning() -> None:
     table = formed(LEAVING, LEARNING, RETURNING)
     assert table["n3"].votes
     table.receive("n2", "n3", Append(2, 3, 1, 3, 1, (Entry(2, 4, 0, b""),)))
@@ -410,7 +410,7 @@ def test_a_leader_that_is_not_in_the_new_configuration_steps_down_once_it_is_com
     table.elect("n2", ("n2", "n3"))
 
 
-def test_a_removed_replica_hears_that_it_is_out_and_is_left_alone_then() -> None:
+def test_removed_replica_is_notified_and_then_dropped() -> None:
     table = Table()
     core = _led(table)
     core._replication.reconfigure(enter_joint(FOUNDED, {"n1": A, "n2": B}, {}))
@@ -421,7 +421,7 @@ def test_a_removed_replica_hears_that_it_is_out_and_is_left_alone_then() -> None
     assert list(core.progress) == ["n2"]
 
 
-def test_a_removed_replica_that_is_silent_is_given_up_after_an_election_timeout() -> None:
+def test_silent_removed_replica_is_dropped_after_an_election_timeout() -> None:
     table = Table()
     core = _led(table)
     table.now += T // 2
@@ -430,7 +430,7 @@ def test_a_removed_replica_that_is_silent_is_given_up_after_an_election_timeout(
     assert (list(core.progress), core.role) == (["n2"], Role.LEADER)
 
 
-def test_a_joint_configuration_that_is_held_stays_until_somebody_leaves_it() -> None:
+def test_joint_configuration_without_autoleave_persists() -> None:
     table = Table()
     core = _led(table)
     held = enter_joint(FOUNDED, {"n1": A, "n2": B}, {"n3": C}, autoleave=False)

@@ -1,4 +1,4 @@
-"""Time-outs that follow what is measured: the rule alone, and cores that measure each other."""
+"""Adaptive timeouts, alone and in a cluster of cores."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def measured(patience: Patience, took_ms: float, times: int, *, every_ms: int = 
     return since_ms + times * every_ms
 
 
-def test_it_grows_at_once_and_shrinks_after_a_hundred_that_ask_for_less() -> None:
+def test_timeout_grows_at_once_and_shrinks_after_a_hundred_low_samples() -> None:
     patience = Patience(LEAST, MOST)
     now = measured(patience, 110, 1)
     assert patience.timeout_ns == 220 * MS
@@ -31,7 +31,7 @@ def test_it_grows_at_once_and_shrinks_after_a_hundred_that_ask_for_less() -> Non
     assert patience.timeout_ns == LEAST
 
 
-def test_one_measurement_doubles_it_at_most_so_an_outage_makes_nobody_patient_for_long() -> None:
+def test_one_sample_at_most_doubles_the_timeout() -> None:
     patience = Patience(LEAST, MOST)
     measured(patience, 60_000, 1)
     assert patience.timeout_ns == 2 * LEAST
@@ -47,7 +47,7 @@ def test_measurements_that_come_in_a_burst_count_as_one() -> None:
 
 
 @given(st.lists(st.integers(0, 10_000), max_size=400))
-def test_it_stays_between_its_bounds_and_never_more_than_doubles_or_halves(took_ms: list[int]) -> None:
+def test_timeout_stays_in_bounds_and_at_most_doubles_or_halves(took_ms: list[int]) -> None:
     patience = Patience(LEAST, MOST)
     for number, took in enumerate(took_ms):
         before = patience.timeout_ns
@@ -70,7 +70,7 @@ def changes(table: Table, name: str) -> list[str]:
     return [effect.why for effect in table.effects[name] if isinstance(effect, TimeoutChanged)]
 
 
-def test_a_follower_learns_from_silences(adaptive: Table) -> None:
+def test_follower_timeout_adapts_to_heartbeat_gaps(adaptive: Table) -> None:
     table = adaptive
     table.now += 90 * MS
     table.tick("n1", table.now)
@@ -79,7 +79,7 @@ def test_a_follower_learns_from_silences(adaptive: Table) -> None:
     assert table["n2"].timeout_ns >= 180 * MS
 
 
-def test_the_leader_beats_at_a_quarter_of_the_shortest_patience(adaptive: Table) -> None:
+def test_heartbeat_interval_is_a_quarter_of_the_shortest_timeout(adaptive: Table) -> None:
     table, beats = adaptive, []
     for _ in range(4):  # a round trip of 90 ms, also silent for as long
         table.now += 90 * MS
@@ -101,7 +101,7 @@ def answer(table: Table, took_ms: int) -> None:
     table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 0, sent_ns=table.now - took_ms * MS, timeout_ns=T))
 
 
-def test_a_leader_learns_from_round_trips(adaptive: Table) -> None:
+def test_leader_timeout_adapts_to_round_trips(adaptive: Table) -> None:
     table = adaptive
     for took_ms in (70, 72):
         table.now += 25 * MS
@@ -110,7 +110,7 @@ def test_a_leader_learns_from_round_trips(adaptive: Table) -> None:
     assert table["n1"].timeout_ns >= 140 * MS
 
 
-def test_answers_that_an_outage_held_back_say_nothing_of_the_network(adaptive: Table) -> None:
+def test_replies_delayed_by_an_outage_are_ignored(adaptive: Table) -> None:
     table = adaptive
     table.now += 300 * MS
     for took_ms in (300, 275, 250, 25, 1):
@@ -120,7 +120,7 @@ def test_answers_that_an_outage_held_back_say_nothing_of_the_network(adaptive: T
     assert changes(table, "n1") == []
 
 
-def test_an_answer_that_is_sent_again_after_an_outage_makes_nobody_patient(adaptive: Table) -> None:
+def test_reply_resent_after_an_outage_does_not_raise_the_timeout(adaptive: Table) -> None:
     """Links that flap did: each cut taught a little more, until nobody stood for election between two of them."""
     table = adaptive
     for waited_ms, took_ms in ((25, 1), (350, 225), (25, 1), (25, 1)):
@@ -129,7 +129,7 @@ def test_an_answer_that_is_sent_again_after_an_outage_makes_nobody_patient(adapt
     assert changes(table, "n1") == []
 
 
-def test_a_silence_that_an_election_ends_sooner_is_no_reason_for_patience(adaptive: Table) -> None:
+def test_long_heartbeat_gap_does_not_raise_the_timeout(adaptive: Table) -> None:
     table = adaptive
     table.now += 2 * T
     table.tick("n1", table.now - 3 * T // 2)

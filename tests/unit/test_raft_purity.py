@@ -7,39 +7,18 @@ import pytest
 
 import raft
 
-DECIDING = [
-    "core",
-    "state",
-    "founding",
-    "election",
-    "replication",
-    "follower",
-    "progress",
-    "patience",
-    "slowness",
-    "quorum",
-    "configuration",
-    "membership",
-    "changes",
-    "snapshots",
-    "install",
-    "durability",
-    "log",
-    "reads",
-    "leases",
-    "transfer",
-    "digests",
-    "refetch",
-    "messages",
-    "events",
-    "effects",
-]
+ROOT = Path(raft.__file__).parent
+PURE_MODULES = [*sorted((ROOT / "core").glob("*.py")), ROOT / "messages.py"]
 FORBIDDEN = {"asyncio", "time", "random", "os", "socket", "uuid", "datetime", "aiohttp", "structlog", "threading"}
 
 
-@pytest.mark.parametrize("name", DECIDING)
-def test_a_deciding_module_knows_no_clock_no_chance_and_no_world(name: str) -> None:
-    tree = ast.parse((Path(raft.__file__).parent / f"{name}.py").read_text())
+def test_core_modules_are_found() -> None:
+    assert len(PURE_MODULES) > 10
+
+
+@pytest.mark.parametrize("path", PURE_MODULES, ids=lambda path: path.stem)
+def test_core_module_imports_no_clock_randomness_or_io(path: Path) -> None:
+    tree = ast.parse(path.read_text())
     imported = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -48,13 +27,13 @@ def test_a_deciding_module_knows_no_clock_no_chance_and_no_world(name: str) -> N
             assert node.level == 0
             imported.add((node.module or "").split(".")[0])
             if node.module and node.module.startswith("raft."):
-                assert node.module.removeprefix("raft.") in {*DECIDING, "errors", "protocols"}
+                assert node.module.split(".")[1] in {"core", "messages", "errors", "protocols"}
     assert not imported & FORBIDDEN
 
 
-@pytest.mark.parametrize("name", DECIDING)
-def test_a_deciding_module_iterates_no_set(name: str) -> None:
-    tree = ast.parse((Path(raft.__file__).parent / f"{name}.py").read_text())
+@pytest.mark.parametrize("path", PURE_MODULES, ids=lambda path: path.stem)
+def test_core_module_uses_no_sets(path: Path) -> None:
+    tree = ast.parse(path.read_text())
     sets = [node for node in ast.walk(tree) if isinstance(node, ast.Set | ast.SetComp)]
     calls = [node for node in ast.walk(tree) if isinstance(node, ast.Call) and isinstance(node.func, ast.Name)]
     assert not sets

@@ -31,7 +31,7 @@ def test_the_agreed_index_is_the_highest_that_a_majority_reached(reached: list[i
     assert agreed(reached) == index
 
 
-def test_agreement_is_what_counting_every_index_gives() -> None:
+def test_agreed_index_matches_brute_force() -> None:
     for size in (1, 2, 3, 4, 5):
         for reached in product(range(4), repeat=size):
             best = max(index for index in range(4) if sum(value >= index for value in reached) > size // 2)

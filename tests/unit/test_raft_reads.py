@@ -68,7 +68,7 @@ def test_a_leader_cut_off_answers_no_quorum_when_it_steps_down() -> None:
     assert table.read("n1", 2) == [ReadRefused(2, "not-leader", None)]
 
 
-def test_a_deposed_leader_refuses_what_waits_and_names_the_new_one() -> None:
+def test_deposed_leader_rejects_pending_reads_and_names_the_new_leader() -> None:
     table = Table()
     table.elect("n1")
     table.read("n1", 1)
@@ -109,7 +109,7 @@ def test_a_read_that_can_wait_is_confirmed_by_the_next_heartbeat_and_sends_nothi
     assert _answers(table) == [(1, table["n1"].commit_index)]
 
 
-def test_a_heartbeat_comes_sooner_for_who_cannot_wait_so_long() -> None:
+def test_heartbeat_is_sent_early_for_a_read_with_a_short_wait() -> None:
     table = Table(election_timeout_ns=16 * T)
     table.elect("n1")
     table.beat("n1")
@@ -135,7 +135,7 @@ def test_a_read_that_waits_sees_what_was_committed_before_it_was_asked() -> None
     assert _answers(table)[-1] == (2, 3), "not the index of those that waited before it"
 
 
-def test_a_read_that_can_wait_goes_along_with_one_that_cannot() -> None:
+def test_deferrable_read_shares_the_round_of_an_urgent_read() -> None:
     table = Table()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
@@ -144,7 +144,7 @@ def test_a_read_that_can_wait_goes_along_with_one_that_cannot() -> None:
     assert [number for number, _ in _answers(table)] == [1, 2]
 
 
-def test_a_read_that_waits_hears_of_lost_leadership() -> None:
+def test_pending_read_fails_when_leadership_is_lost() -> None:
     table = Table()
     table.elect("n1")
     table.step("n1", ReadRequested(table.now, (1,), wait_ns=T))
@@ -154,7 +154,7 @@ def test_a_read_that_waits_hears_of_lost_leadership() -> None:
     assert table.seen("n1", ReadRefused)[-1] == ReadRefused(1, "not-leader", "n2")
 
 
-def test_a_made_up_round_number_confirms_nothing_that_was_not_begun() -> None:
+def test_bogus_round_number_confirms_no_future_round() -> None:
     table = Table()
     table.elect("n1")
     table.receive("n2", "n1", AppendReply(2, True, 2, 0, 0, 1 << 40))

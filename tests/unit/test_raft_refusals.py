@@ -14,7 +14,7 @@ def _codes(effects: list[object]) -> list[tuple[int, str, str | None]]:
     return [(e.id, e.code, e.leader) for e in effects if isinstance(e, ProposalRefused)]
 
 
-def test_a_follower_names_the_leader_and_a_cut_off_one_names_nobody() -> None:
+def test_follower_names_the_leader_unless_partitioned() -> None:
     table = Table()
     assert _codes(table.propose("n2", b"x")) == [(1, "not-leader", None)]
     table.elect("n1")
@@ -96,7 +96,7 @@ def _command(term: int, index: int) -> Entry:
     ],
     ids=["gap", "hole", "term above its own", "falling terms", "below prev", "prev above its own", "no term"],
 )
-def test_an_impossible_append_is_a_protocol_violation_and_changes_nothing(message: Append) -> None:
+def test_invalid_append_is_a_protocol_violation_and_changes_nothing(message: Append) -> None:
     table = Table()
     with pytest.raises(ProtocolViolation):
         table.receive("n2", "n1", message)

@@ -40,7 +40,7 @@ def test_figure_7_every_log_becomes_the_leaders() -> None:
 
 
 @pytest.mark.parametrize(("follower", "refusals"), [("n2", 1), ("n3", 1), ("n4", 0), ("n5", 0), ("n6", 2), ("n7", 2)])
-def test_figure_7_backing_up_takes_one_refusal_a_term_not_one_an_entry(follower: str, refusals: int) -> None:
+def test_figure_7_repair_takes_one_rejection_per_term(follower: str, refusals: int) -> None:
     """§5.3, the optimisation."""
     names = ("n1", follower, "n8")
     logs = {"n1": FIGURE_7["n1"], follower: FIGURE_7[follower], "n8": FIGURE_7["n1"]}
@@ -111,7 +111,7 @@ def test_figure_8_with_an_entry_of_its_own_term_all_of_it_commits() -> None:
     assert table["n5"].role != "leader"
 
 
-def test_a_batch_is_one_message_a_follower_and_one_commit() -> None:
+def test_batch_takes_one_message_per_follower_and_one_commit() -> None:
     table = Table()
     table.elect("n1")
     effects = table.propose("n1", *[b"x"] * 100)
@@ -124,7 +124,7 @@ def test_a_batch_is_one_message_a_follower_and_one_commit() -> None:
     assert [len(e.entries) for e in table.seen("n1", Apply)] == [2, 100]
 
 
-def test_followers_in_step_share_one_message_object() -> None:
+def test_up_to_date_followers_share_one_message_object() -> None:
     table = Table()
     table.elect("n1")
     effects = table.propose("n1", b"x")
@@ -191,7 +191,7 @@ def test_a_lost_probe_is_repeated_without_its_entries() -> None:
     assert table["n3"].last_index == 3
 
 
-def test_a_follower_that_takes_no_entries_is_tried_with_one_a_beat() -> None:
+def test_stalled_follower_is_probed_with_one_entry_per_heartbeat() -> None:
     """Its disk is full, and it answers as if only heartbeats had come: the window must not go round and round."""
     table = Table(max_message_bytes=100)
     table.elect("n1")
@@ -297,7 +297,7 @@ def test_a_commit_reaches_followers_without_waiting_for_the_next_write() -> None
     assert table.now - since <= T // 16
 
 
-def test_a_commit_that_travels_alone_is_answered_only_by_who_lacks_something() -> None:
+def test_commit_announcement_is_answered_only_by_a_follower_with_a_gap() -> None:
     table = Table()
     table.elect("n1")
     table.propose("n1", b"x")
@@ -313,7 +313,7 @@ def test_a_commit_that_travels_alone_is_answered_only_by_who_lacks_something() -
     assert table["n2"].commit_index == 4
 
 
-def test_a_long_backlog_is_applied_in_pieces() -> None:
+def test_long_backlog_is_applied_in_batches() -> None:
     table = Table()
     table.elect("n1", ("n1", "n2"))
     table.propose("n1", *[b""] * 3000)
@@ -323,7 +323,7 @@ def test_a_long_backlog_is_applied_in_pieces() -> None:
     assert max(sizes) == 1024
 
 
-def test_what_became_durable_is_told_once_and_after_the_write() -> None:
+def test_durable_entries_are_reported_once_after_the_write() -> None:
     table = Table()
     table.elect("n1")
     table.propose("n1", b"x", b"y")
@@ -337,7 +337,7 @@ def test_what_became_durable_is_told_once_and_after_the_write() -> None:
 # -- progress ----------------------------------------------------------------------------------
 
 
-def test_a_stale_refusal_moves_nothing() -> None:
+def test_stale_rejection_changes_nothing() -> None:
     progress = Progress(10, 0, store_of("n2"))
     progress.acknowledged(9)
     assert progress.pace is Pace.REPLICATE

@@ -1,4 +1,4 @@
-"""Slow disks: who has one, and that none of them leads for long."""
+"""Detecting slow disks, and moving leadership away from them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def table() -> Table:
     return made
 
 
-def test_a_leader_with_a_slow_disk_hands_over_after_a_while_and_not_to_another_slow_one(table: Table) -> None:
+def test_leader_with_slow_disk_transfers_to_a_fast_voter(table: Table) -> None:
     for _ in range(PERIODS - 1):
         timed(table, n1=90, n2=2, n3=60)
     assert table["n1"].slow_disks == (("n1", 90 * MS), ("n3", 60 * MS))
@@ -38,27 +38,27 @@ def test_a_leader_with_a_slow_disk_hands_over_after_a_while_and_not_to_another_s
     assert table["n1"].slow_disks == ()
 
 
-def test_one_bad_period_moves_nobody(table: Table) -> None:
+def test_one_slow_period_starts_no_transfer(table: Table) -> None:
     for took_ms in (90, 90, 2, 90, 90, 2):
         timed(table, n1=took_ms, n2=2, n3=2)
     assert table["n1"].role == "leader"
     assert [effect.disks for effect in table.seen("n1", SlowDisks)] == [(("n1", 90 * MS),), ()] * 2
 
 
-def test_disks_that_are_all_slow_are_as_they_are(table: Table) -> None:
+def test_equally_slow_disks_are_not_reported(table: Table) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=90, n2=70, n3=60)
     assert table["n1"].role == "leader"
     assert table["n1"].slow_disks == ()
 
 
-def test_a_quick_enough_disk_is_not_slow_beside_quicker_ones(table: Table) -> None:
+def test_disk_below_the_absolute_threshold_is_not_slow(table: Table) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=10, n2=1, n3=1)
     assert table["n1"].role == "leader"
 
 
-def test_without_writes_nothing_is_said(table: Table) -> None:
+def test_idle_disks_are_not_reported(table: Table) -> None:
     for _ in range(2 * PERIODS):
         timed(table, n1=90, n2=0, n3=0)
     assert table["n1"].slow_disks == ()

@@ -1,4 +1,4 @@
-"""Compaction and snapshots in the core: what is cut, what a follower is sent, what an install keeps."""
+"""Compacting the log, and sending and installing snapshots, in the core."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def snapshot_of(table: Table, name: str, index: int) -> Snapshot:
 
 def compacted(*, tail: int = 0, log: int = 6) -> Table:
     """n1 leads and has compacted all it committed; n3 was away from the start."""
-    table = Table(logs={"n3": None}, keep_tail_entries=tail)
+    table = Table(logs={"n3": None}, snapshot_catchup_entries=tail)
     table.elect("n1", among=("n1", "n2"))
     table.propose("n1", *[b"x"] * log)
     table.settle(among=("n1", "n2"))
@@ -41,7 +41,7 @@ def apply_all(table: Table, name: str) -> None:
 
 def behind(*, own: list[int], **config: int) -> tuple[Table, Snapshot]:
     """n1 leads term 1's successor with its log compacted; n2's log has the terms `own`."""
-    table = Table(logs={"n1": [1] * 8, "n2": own, "n3": [1] * 8}, keep_tail_entries=0, **config)
+    table = Table(logs={"n1": [1] * 8, "n2": own, "n3": [1] * 8}, snapshot_catchup_entries=0, **config)
     table.elect("n1", among=("n1", "n3"))
     apply_all(table, "n1")
     snapshot = snapshot_of(table, "n1", 8)
@@ -54,7 +54,7 @@ def sends(effects: list[object], kind: type) -> list[Send]:
     return [each for each in effects if isinstance(each, Send) and isinstance(each.message, kind)]
 
 
-def test_a_snapshot_cuts_the_log_but_for_its_tail() -> None:
+def test_snapshot_compacts_the_log_except_for_its_tail() -> None:
     table = compacted(tail=3)
     core = table["n1"]
     assert core.log.first_index == core.commit_index - 3 + 1
@@ -63,7 +63,7 @@ def test_a_snapshot_cuts_the_log_but_for_its_tail() -> None:
     assert core.snapshot.header.tail.index == core.log.base_index
 
 
-def test_a_snapshot_says_who_belonged_to_the_cluster_at_its_index_and_not_later() -> None:
+def test_snapshot_holds_the_configuration_at_its_index() -> None:
     table = Table()
     table.elect("n1")
     table.beat("n1")
@@ -75,8 +75,8 @@ def test_a_snapshot_says_who_belonged_to_the_cluster_at_its_index_and_not_later(
     assert core.describe_snapshot(index).configuration_index == 1
 
 
-def test_a_follower_that_is_at_work_on_entries_keeps_them_from_compaction() -> None:
-    table = Table(keep_tail_entries=0)
+def test_active_follower_delays_compaction() -> None:
+    table = Table(snapshot_catchup_entries=0)
     table.elect("n1")
     table.propose("n1", *[b"x"] * 6)
     table.settle(among=("n1", "n2"))
@@ -92,7 +92,7 @@ def test_a_follower_that_is_at_work_on_entries_keeps_them_from_compaction() -> N
     assert table["n1"].log.base_index > reached, "a silent follower holds nothing back"
 
 
-def test_a_follower_behind_the_log_is_asked_what_it_has_and_then_sent_piece_after_piece() -> None:
+def test_lagging_follower_is_probed_and_then_sent_chunks() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     progress = table["n1"].progress["n2"]
@@ -114,7 +114,7 @@ def test_a_follower_behind_the_log_is_asked_what_it_has_and_then_sent_piece_afte
     assert progress.next == table["n1"].last_index + 1, "and the entries behind it follow at once"
 
 
-def test_silence_is_answered_with_another_question_less_and_less_often() -> None:
+def test_unanswered_probes_back_off() -> None:
     table, _ = behind(own=[1, 1])
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     table.effects["n1"].clear()
@@ -127,7 +127,7 @@ def test_silence_is_answered_with_another_question_less_and_less_often() -> None
     assert len([each for each in sends(table.effects["n1"], Append) if each.to == "n2"]) >= 40, "heartbeats go on"
 
 
-def test_a_follower_that_comes_back_is_asked_at_once() -> None:
+def test_returning_follower_is_probed_at_once() -> None:
     table, _ = behind(own=[1, 1])
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     for _ in range(60):
@@ -138,7 +138,7 @@ def test_a_follower_that_comes_back_is_asked_at_once() -> None:
     assert len(sends(effects, SnapshotChunk)) == 1
 
 
-def test_pieces_shrink_while_they_take_long_and_grow_again() -> None:
+def test_chunk_size_adapts_to_latency() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     progress = table["n1"].progress["n2"]
@@ -158,7 +158,7 @@ def test_a_lost_file_is_replaced_by_the_newest_snapshot() -> None:
     apply_all(table, "n1")
     newer = snapshot_of(table, "n1", table["n1"].commit_index)
     table.step("n1", SnapshotTaken(table.now, newer))
-    assert table["n1"].progress["n2"].snapshot == snapshot.id, "what is under way is not begun anew"
+    assert table["n1"].progress["n2"].snapshot == snapshot.id, "the transfer in progress is not restarted"
     table.step("n1", SnapshotLost(table.now, snapshot.id))
     assert table["n1"].progress["n2"].snapshot == newer.id
 
@@ -194,7 +194,7 @@ def test_a_log_that_holds_the_snapshots_last_entry_keeps_what_follows() -> None:
     assert table["n2"].commit_index == 8, "what it stands for is committed"
 
 
-def test_a_piece_for_a_log_that_has_it_all_is_answered_without_taking_it() -> None:
+def test_unneeded_chunk_is_acknowledged_without_being_written() -> None:
     table, snapshot = behind(own=[1] * 9)
     effects = table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b""))
     assert not [each for each in effects if isinstance(each, TakeChunk)]
@@ -203,13 +203,13 @@ def test_a_piece_for_a_log_that_has_it_all_is_answered_without_taking_it() -> No
     assert sends(effects, AppendReply)[-1].message.match_index == 8
 
 
-def test_a_conflicting_log_is_given_up_whole() -> None:
+def test_conflicting_log_is_discarded_entirely() -> None:
     table, snapshot = behind(own=[1, 1, 1, 1, 1])
     effects = received(table, snapshot)
     assert any(isinstance(each, Restore) for each in effects)
 
 
-def test_an_old_snapshot_takes_nothing_back() -> None:
+def test_old_snapshot_rolls_nothing_back() -> None:
     table, snapshot = behind(own=[1, 1])
     effects = received(table, snapshot)
     assert any(isinstance(each, Restore) for each in effects)
@@ -219,7 +219,7 @@ def test_an_old_snapshot_takes_nothing_back() -> None:
     assert table["n2"].commit_index == 8
 
 
-def test_a_piece_of_an_earlier_term_is_refused() -> None:
+def test_chunk_from_an_earlier_term_is_rejected() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n3", "n2", Append(5, 0, 0, 0, 1, ()))
     effects = table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b"data"))
@@ -228,7 +228,7 @@ def test_a_piece_of_an_earlier_term_is_refused() -> None:
     assert table["n2"].leader == "n3"
 
 
-def test_a_piece_that_cannot_be_is_refused_before_anything_changes() -> None:
+def test_invalid_chunk_is_rejected_before_any_change() -> None:
     table, snapshot = behind(own=[1, 1])
     for chunk in (
         SnapshotChunk(2, snapshot.id, SIZE - 1, b"ab"),
@@ -239,7 +239,7 @@ def test_a_piece_that_cannot_be_is_refused_before_anything_changes() -> None:
             table.receive("n1", "n2", chunk)
 
 
-def test_progress_of_a_part_is_told_to_whoever_leads_now() -> None:
+def test_chunk_progress_is_reported_to_the_current_leader() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n1", "n2", SnapshotChunk(2, snapshot.id, 0, b"data"))
     table.sync("n2")
@@ -263,7 +263,7 @@ def test_an_append_from_before_the_compacted_log_is_trimmed_to_what_is_new() -> 
         table.receive("n1", "n2", Append(2, 6, 2, 9, 3, wrong))
 
 
-def test_a_replica_away_since_the_beginning_is_brought_in_by_a_snapshot_alone() -> None:
+def test_replica_absent_since_bootstrap_catches_up_by_snapshot() -> None:
     table = compacted()
     snapshot = table["n1"].snapshot
     assert snapshot is not None
@@ -277,7 +277,7 @@ def test_a_replica_away_since_the_beginning_is_brought_in_by_a_snapshot_alone() 
     assert table["n3"].votes
 
 
-def test_pieces_leave_at_a_bounded_rate() -> None:
+def test_chunks_are_rate_limited() -> None:
     table, snapshot = behind(own=[1, 1], snapshot_bytes_per_s=10_000, snapshot_chunk_bytes=100)
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     began, offsets = table.now, []

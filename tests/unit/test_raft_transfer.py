@@ -1,4 +1,4 @@
-"""Handing leadership over: who is told, what is closed meanwhile, and when the leader goes on."""
+"""Leadership transfer: choosing the target, blocking proposals and timing out."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def hand_over(table: Table, name: str, to: str | None = None) -> None:
     table.step(name, HandOver(table.now, 7, to))
 
 
-def test_a_voter_that_holds_everything_is_told_at_once_and_leads() -> None:
+def test_up_to_date_voter_gets_timeout_now_and_becomes_leader() -> None:
     table = led()
     term = table["n1"].term
     hand_over(table, "n1", "n3")
@@ -31,7 +31,7 @@ def test_a_voter_that_holds_everything_is_told_at_once_and_leads() -> None:
     assert stood.why == "n1 hands its leadership over"
 
 
-def test_it_passes_the_stickiness_of_those_who_hear_the_leader() -> None:
+def test_transfer_bypasses_leader_stickiness() -> None:
     """Two steps after a heartbeat nobody would grant an ordinary vote; the successor says that it is one."""
     table = led()
     table.beat("n1")
@@ -46,7 +46,7 @@ def test_it_passes_the_stickiness_of_those_who_hear_the_leader() -> None:
     assert table["n2"].role == "leader"
 
 
-def test_one_that_lacks_entries_is_told_only_when_it_has_them_on_disk() -> None:
+def test_lagging_voter_gets_timeout_now_once_its_log_is_durable() -> None:
     table = led()
     table.propose("n1", b"x")
     table.take(lambda sender, to, message: to == "n3")
@@ -59,7 +59,7 @@ def test_one_that_lacks_entries_is_told_only_when_it_has_them_on_disk() -> None:
     assert [to for _, to, message in table.mail if isinstance(message, TimeoutNow)] == ["n2"]
 
 
-def test_the_log_is_closed_meanwhile_and_open_again_when_nobody_took_over() -> None:
+def test_proposals_are_blocked_during_transfer_and_resume_after_timeout() -> None:
     table = led()
     hand_over(table, "n1", "n2")
     table.take()
@@ -78,19 +78,19 @@ def test_the_log_is_closed_meanwhile_and_open_again_when_nobody_took_over() -> N
     assert len(table.seen("n1", ProposalAppended)) == 1
 
 
-def test_the_deadline_is_one_that_the_core_asks_to_be_woken_at() -> None:
+def test_transfer_deadline_schedules_a_tick() -> None:
     table = led(heartbeat_ns=20 * T)
     hand_over(table, "n1")
     assert table["n1"].next_deadline_ns() == table.now + T
 
 
-def test_a_follower_has_nothing_to_hand_over() -> None:
+def test_follower_rejects_transfer_request() -> None:
     table = led()
     hand_over(table, "n2")
     assert table.seen("n2", HandOverRefused) == [HandOverRefused(7, "not-leader", "n1")]
 
 
-def test_nobody_else_votes_so_nobody_takes_over() -> None:
+def test_sole_voter_cannot_transfer() -> None:
     table = led("n1")
     hand_over(table, "n1")
     assert table.seen("n1", HandOverRefused) == [HandOverRefused(7, "no-successor", "n1")]
@@ -118,7 +118,7 @@ def test_a_learner_is_no_successor() -> None:
     assert [effect.code for effect in table.seen("n1", HandOverRefused)] == ["no-successor"]
 
 
-def test_who_asks_meanwhile_shares_the_hand_over() -> None:
+def test_concurrent_requests_share_one_transfer() -> None:
     table = led()
     hand_over(table, "n1", "n2")
     table.step("n1", HandOver(table.now, 8, "n3"))
@@ -126,7 +126,7 @@ def test_who_asks_meanwhile_shares_the_hand_over() -> None:
     assert table.seen("n1", HandedOver) == [HandedOver(7, "n2"), HandedOver(8, "n2")]
 
 
-def test_a_late_word_of_an_earlier_term_makes_nobody_stand() -> None:
+def test_timeout_now_from_an_earlier_term_is_ignored() -> None:
     table = led()
     late = TimeoutNow(table["n1"].term)
     table.elect("n2")
@@ -135,13 +135,13 @@ def test_a_late_word_of_an_earlier_term_makes_nobody_stand() -> None:
     assert (table["n3"].role, table["n3"].term) == ("follower", term)
 
 
-def test_only_the_leader_of_the_term_can_hand_it_over() -> None:
+def test_timeout_now_from_a_non_leader_is_ignored() -> None:
     table = led()
     table.receive("n2", "n3", TimeoutNow(table["n3"].term))
     assert table["n3"].role == "follower"
 
 
-def test_a_repeated_word_makes_no_second_candidacy() -> None:
+def test_duplicate_timeout_now_starts_no_second_campaign() -> None:
     table = led()
     word = TimeoutNow(table["n1"].term)
     table.receive("n1", "n2", word)
@@ -149,7 +149,7 @@ def test_a_repeated_word_makes_no_second_candidacy() -> None:
     assert table["n2"].term == word.term + 1
 
 
-def test_who_could_not_keep_its_vote_does_not_stand() -> None:
+def test_target_with_hung_disk_does_not_campaign() -> None:
     table = led()
     table.propose("n1", b"x")
     table.deliver(lambda sender, to, message: to == "n2")
@@ -169,7 +169,7 @@ def test_the_successor_with_a_log_behind_is_refused_by_the_others() -> None:
     assert table["n2"].role != "leader"
 
 
-def test_no_configuration_is_changed_while_leadership_is_handed_over() -> None:
+def test_configuration_does_not_change_during_transfer() -> None:
     table = led()
     table.wipe("n3", "d" * 32)
 
@@ -191,7 +191,7 @@ def test_no_configuration_is_changed_while_leadership_is_handed_over() -> None:
     assert table["n1"].last_index > 2, "the replacement was due, and comes when the log is open again"
 
 
-def test_nobody_who_wants_another_state_makes_an_entry_meanwhile() -> None:
+def test_refetch_request_appends_nothing_during_transfer() -> None:
     """The successor would lack it, and lose."""
     table = led()
     table.settle()

@@ -1,4 +1,4 @@
-"""``job plan``: what it foretells is what happens, and the state is left alone."""
+"""``job plan`` predicts what a submission does, without changing the state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler import commands
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.rehearsal import rehearse
 from tests.support.scheduler_world import job
 from tests.unit.test_rollout_steps import WEB, Cluster, deployed, web
@@ -27,7 +27,7 @@ def where(cluster: Cluster) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("replicas", [2, 4, 7])
-def test_a_rollout_goes_as_it_was_foretold(replicas: int) -> None:
+def test_rollout_matches_the_dry_run(replicas: int) -> None:
     cluster = deployed()
     told = plan(cluster, web("2", replicas))
     cluster.submit(web("2", replicas))
@@ -38,14 +38,14 @@ def test_a_rollout_goes_as_it_was_foretold(replicas: int) -> None:
     assert {"field": "env.V", "before": "1", "after": "2"} in told["changes"]
 
 
-def test_scaling_touches_only_what_comes_and_goes() -> None:
+def test_scaling_lists_only_added_and_removed_allocations() -> None:
     cluster = deployed()
     more, fewer = plan(cluster, web("1", 6)), plan(cluster, web("1", 3))
     assert ([each["allocation"] for each in more["places"]], more["stops"]) == ([f"{WEB}.4", f"{WEB}.5"], [])
     assert ([each["allocation"] for each in fewer["stops"]], fewer["places"]) == ([f"{WEB}.3"], [])
 
 
-def test_whoever_would_have_to_make_room_is_named() -> None:
+def test_preemption_victims_are_listed() -> None:
     cluster = deployed()
     size = {"node_selector": (("skerry/node", "a1"),), "priority": 9}
     urgent = job("urgent", cpu_millicores=cluster.free("a1")[0] + 1, **size)
@@ -57,21 +57,21 @@ def test_whoever_would_have_to_make_room_is_named() -> None:
     assert told["stops"] == [{"allocation": name, "node": "a1"} for name, _ in made.victims or ()] != []
 
 
-def test_what_would_wait_is_said_with_the_reason() -> None:
+def test_pending_allocations_are_reported_with_a_reason() -> None:
     cluster = deployed()
     told = plan(cluster, web("1", 200))
     assert told["waiting"] > 0
     assert "cpu" in told["reason"]
 
 
-def test_what_no_node_could_ever_run_is_refused_as_its_submission_would_be() -> None:
+def test_infeasible_job_is_rejected_like_a_real_submission() -> None:
     told = plan(deployed(), replace(web("2"), cpu_millicores=10**6))
     assert (told["code"], told["outcome"]) == ("never-fits", "")
     assert "fail cpu" in told["reason"]
     assert "request at most" in told["hint"]
 
 
-def test_a_lost_node_ends_no_rehearsal_in_a_circle() -> None:
+def test_dry_run_terminates_with_a_lost_node() -> None:
     cluster = deployed()
     cluster.lose("a1")
     told = plan(cluster, web("2"))

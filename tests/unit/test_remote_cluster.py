@@ -1,4 +1,4 @@
-"""Chaos against a cluster of which only addresses are known: what is refused before anything is asked."""
+"""Chaos commands against a remote cluster: errors that are raised before any request is sent."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ def problem(ran: subprocess.CompletedProcess[str]) -> tuple[int, str]:
     return ran.returncode, json.loads(ran.stdout)["error"]["code"]
 
 
-def test_a_scenario_that_kills_is_refused_where_only_addresses_are_known() -> None:
+def test_scenario_with_process_faults_is_rejected_for_a_remote_cluster() -> None:
     ran = skerry("chaos", "run", "leader-killed", "--address", NOWHERE, "--token", "t" * 8, "-o", "json")
     assert problem(ran) == (2, "no-process-control")
     assert "leader-killed needs kill" in ran.stderr
 
 
-def test_without_a_chaos_proxy_nothing_is_broken() -> None:
+def test_missing_chaos_proxy_is_a_usage_error() -> None:
     ran = skerry("chaos", "run", "minority-leader", "-o", "json", SKERRY_ADDRESS=NOWHERE, SKERRY_TOKEN="t" * 8)
     assert problem(ran) == (2, "usage")
     assert "--chaos-api" in ran.stderr
 
 
-def test_a_token_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+def test_missing_token_file_is_reported(tmp_path: Path) -> None:
     missing = str(tmp_path / "token")
     ran = skerry("status", "-o", "json", SKERRY_ADDRESS=NOWHERE, SKERRY_TOKEN_FILE=missing)
     assert problem(ran) == (2, "usage")
     assert missing in ran.stderr
 
 
-async def test_every_process_fault_is_refused_with_a_way_out(tmp_path: Path) -> None:
+async def test_every_process_fault_is_rejected_with_a_hint(tmp_path: Path) -> None:
     cluster = RemoteCluster({}, token="", chaos_api="", chaos_token=None, trace=tmp_path)
     for fault in (cluster.kill, cluster.start, cluster.pause, cluster.resume):
         with pytest.raises(NoProcessControl, match="n1") as refused:

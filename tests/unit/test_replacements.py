@@ -52,11 +52,11 @@ def taint(world: World) -> None:
     ("happen", "why"),
     [
         (drain, "its node was drained"),
-        (preempt, "it made room for default/db.0 (priority 9)"),
+        (preempt, "it was preempted by default/db.0 (priority 9)"),
         (taint, "its node was tainted repair:NoExecute"),
     ],
 )
-def test_the_first_cause_is_told_while_it_stops_and_after_it_has_moved(happen: Any, why: str) -> None:
+def test_first_cause_is_reported_while_stopping_and_after_the_move(happen: Any, why: str) -> None:
     world = on_a1()
     happen(world)
     assert told(world) == [("a1", None, why)]
@@ -67,20 +67,20 @@ def test_the_first_cause_is_told_while_it_stops_and_after_it_has_moved(happen: A
 
 
 @pytest.mark.parametrize("update", [AT_ONCE, Update(unavailable_max=1)])
-def test_an_update_is_told_with_its_version(update: Update) -> None:
+def test_update_is_reported_with_its_version(update: Update) -> None:
     world = on_a1(update=update)
     world.submit(job(env={"V": "2"}, update=update))
     assert told(world) == [("a1", None, "the job was updated to version 2")]
 
 
-def test_a_lost_node_is_told() -> None:
+def test_lost_node_is_reported() -> None:
     world = on_a1(on_disconnect="stop")
     world.lose("a1")
     world.schedule()
     assert told(world) == [("a1", "a2", "its node was lost")]
 
 
-def test_a_crash_is_told_and_no_cause_outlives_its_attempt() -> None:
+def test_crash_is_reported_and_causes_do_not_outlive_their_attempt() -> None:
     world = on_a1()
     drain(world)
     world.ends(WEB, STOPPED)
@@ -92,14 +92,14 @@ def test_a_crash_is_told_and_no_cause_outlives_its_attempt() -> None:
         assert told(world) == [("a2", "a2", "it ended: oom (signal 9)")]
 
 
-def test_of_a_stop_in_a_snapshot_the_log_index_is_told() -> None:
+def test_stop_known_from_a_snapshot_is_reported_by_log_index() -> None:
     world = on_a1()
     drain(world)
     world.state.restore(world.state.index, world.state.term, list(world.state.freeze().chunks()))
     assert told(world) == [("a1", None, f"it was stopped at log index {world.state.index}")]
 
 
-def test_the_command_shows_the_last_few(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cli_shows_the_latest_replacements(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     world = on_a1(replicas=2 * SHOWN, cpu_millicores=10)
     drain(world)
     monkeypatch.setattr("skerry.cli.explain.call", lambda *_: explain(world.state, "default/web", world.now_ms))

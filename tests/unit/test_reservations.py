@@ -1,4 +1,4 @@
-"""Room that is kept for who has waited long, while all others go on elsewhere."""
+"""Capacity is reserved for long-pending jobs while other jobs backfill elsewhere."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import random
 import pytest
 
 from scheduler import commands
-from scheduler.engine import Drafter
+from scheduler.engine.drafts import Drafter
 from scheduler.explain import explain
 from scheduler.model import Gpus
 from scheduler.state.reserving import KEPT_MS, KINDS_MAX, TURN_MS, WAITED_MS, due
@@ -52,7 +52,7 @@ def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None,
     return None, ended
 
 
-def test_a_gang_does_not_starve_behind_small_work_that_keeps_coming():
+def test_gang_does_not_starve_behind_a_stream_of_small_jobs():
     starved, _ = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=False)
     assert starved is None, "else this shows nothing"
     second, ended = busy(World("a1", "a2", "a3", "a4", cpu=1000), reserves=True)
@@ -77,13 +77,13 @@ def held() -> World:
     return world
 
 
-def test_equals_are_kept_out_by_apply_too_and_more_important_work_is_not(held):
+def test_apply_enforces_reservations_against_equal_but_not_higher_priority(held):
     small(held, "equal")
     assert held.schedule().placed == ()
     found = explain(held.state, "default/equal", held.now_ms)
     assert found is not None
     assert found["counts"]["cpu"] == 2, "what is kept is not free"
-    assert "a1 kept for default/large, which waits longer" in found["reason"]
+    assert "a1 reserved for default/large, which has waited longer" in found["reason"]
     own = explain(held.state, "default/large", held.now_ms)
     assert own is not None
     assert own["nearest"]["change"].startswith("free 500m"), "what is kept for it is not in its way"
@@ -93,7 +93,7 @@ def test_equals_are_kept_out_by_apply_too_and_more_important_work_is_not(held):
     assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
 
 
-def test_who_waited_gets_the_room_once_it_is_whole_and_then_nothing_is_kept(held):
+def test_reserving_job_is_placed_once_it_fits_and_the_reservation_ends(held):
     small(held, "equal")
     held.ends("default/small.2")
     assert held.schedule().placed == ()
@@ -102,7 +102,7 @@ def test_who_waited_gets_the_room_once_it_is_whole_and_then_nothing_is_kept(held
     assert held.state.books.reservations.standing() is None
 
 
-def test_others_find_the_room_again_when_the_job_is_stopped(held):
+def test_stopping_the_job_releases_its_reservation(held):
     drafter = Drafter(held.state)
     small(held, "equal")
     assert drafter.draft(held.now_ms).placements == ()
@@ -110,7 +110,7 @@ def test_others_find_the_room_again_when_the_job_is_stopped(held):
     assert len(drafter.draft(held.now_ms).placements) == 1
 
 
-def test_drafts_come_to_an_end_while_room_is_kept(held):
+def test_planning_terminates_during_a_reservation(held):
     """Who needs a port is looked at again whenever anything changes, and that is no change."""
     for number in range(3):
         small(held, f"equal{number}", ports=(80,))
@@ -118,7 +118,7 @@ def test_drafts_come_to_an_end_while_room_is_kept(held):
     assert [drafter.draft(held.now_ms, limit=4).more for _ in range(4)][-1] is False
 
 
-def test_nothing_is_kept_once_another_allocation_of_the_job_is_placed(held):
+def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
     held.submit(job("large", kind="batch", cpu_millicores=1000, replicas=2))
     held.now_ms += WAITED_MS
     assert reserved(held) == ["a1"]
@@ -127,7 +127,7 @@ def test_nothing_is_kept_once_another_allocation_of_the_job_is_placed(held):
     assert held.state.books.reservations.standing() is None
 
 
-def test_nothing_is_kept_where_more_important_work_came_between_and_stays(held):
+def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
     small(held, "equal")
     held.submit(job("urgent", priority=1))
     assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
@@ -137,7 +137,7 @@ def test_nothing_is_kept_where_more_important_work_came_between_and_stays(held):
 
 
 @pytest.mark.parametrize("gang", [False, True])
-def test_who_others_made_room_for_gets_it_though_a_node_is_reserved_since(gang: bool) -> None:
+def test_nomination_wins_over_a_later_reservation(gang: bool) -> None:
     """The reservation counts on what is left beside it."""
     world = World("a1", cpu=1000)
     world.submit(job("etl", kind="batch", cpu_millicores=500, priority=1))
@@ -153,7 +153,7 @@ def test_who_others_made_room_for_gets_it_though_a_node_is_reserved_since(gang: 
     assert ([name for name, _, _ in result.placed], result.refused) == (["default/web.0"], ())
 
 
-def test_nothing_is_reserved_for_whom_others_make_room_already(held):
+def test_no_reservation_for_a_job_that_is_already_preempting(held):
     held.submit(job("urgent", cpu_millicores=1000, priority=1))
     assert [kind for kind, _ in held.schedule().changes] == ["preempt"]
     held.now_ms += WAITED_MS
@@ -161,7 +161,7 @@ def test_nothing_is_reserved_for_whom_others_make_room_already(held):
     assert held.state.books.reservations.standing()[0].name == "large"
 
 
-def test_nothing_is_kept_for_whom_others_make_room_elsewhere(held):
+def test_reservation_ends_when_the_job_preempts_elsewhere(held):
     held.submit(job("fixed", cpu_millicores=1000, node_selector=(("skerry/node", "a2"),), priority=-1))
     small(held, "equal")
     result = held.schedule()
@@ -169,7 +169,7 @@ def test_nothing_is_kept_for_whom_others_make_room_elsewhere(held):
     assert ([name for name, _, _ in result.placed], result.refused) == (["default/equal.0"], ())
 
 
-def test_another_has_its_turn_when_room_was_kept_for_long_in_vain(held):
+def test_unsuccessful_reservation_passes_to_another_job(held):
     held.submit(job("later", kind="batch", cpu_millicores=900))
     held.now_ms += WAITED_MS
     assert reserved(held) == []
@@ -180,7 +180,7 @@ def test_another_has_its_turn_when_room_was_kept_for_long_in_vain(held):
     assert kept[0].name == "later"
 
 
-def test_no_room_is_kept_where_services_stay_or_the_quota_is_reached():
+def test_no_reservation_behind_services_or_over_quota():
     world = World("a1", cpu=1000)
     world.submit(job("fixed", cpu_millicores=100))
     world.schedule()
@@ -193,7 +193,7 @@ def test_no_room_is_kept_where_services_stay_or_the_quota_is_reached():
     assert reserved(world) == ["a1"]
 
 
-def test_many_that_wait_in_vain_do_not_hide_one_that_can_be_helped():
+def test_many_hopeless_jobs_do_not_hide_one_that_can_be_helped():
     world = World("a1", cpu=1000)
     world.submit(job("fixed", cpu_millicores=100))
     small(world, replicas=3)
@@ -209,7 +209,7 @@ def test_many_that_wait_in_vain_do_not_hide_one_that_can_be_helped():
     assert kept == ["a1"]
 
 
-def test_gpus_are_kept_too():
+def test_gpus_are_reserved_too():
     world = World()
     world.register("g1", gpus=Gpus(4, "h100"))
     for name in ("one", "two"):
@@ -225,7 +225,7 @@ def test_gpus_are_kept_too():
     assert [name for name, _, _ in world.schedule().placed] == ["default/four.0"]
 
 
-def test_no_room_is_kept_where_the_job_could_never_be():
+def test_no_reservation_on_infeasible_nodes():
     """On an overcommitted node that is too small for it by itself, or in another pool than its own."""
     world = World("a1", cpu=1000)
     world.overcommit(cpu=200)
@@ -240,7 +240,7 @@ def test_no_room_is_kept_where_the_job_could_never_be():
     assert reserved(world) == ["a1"]
 
 
-def test_no_gang_gets_room_on_a_node_that_has_less_than_nothing_left() -> None:
+def test_no_gang_reservation_on_an_overallocated_node() -> None:
     """A pool's factor was lowered while services ran by it."""
     world = World("a1", "a2", cpu=1000)
     world.overcommit(cpu=150)

@@ -1,4 +1,4 @@
-"""Storage, named resources and ports of UDP: from the job file to the node's books, and why there is no room."""
+"""Storage, extended resources and UDP ports: job file, allocation and explanations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from scheduler import commands
 from scheduler.dimensions import RESOURCES, booked
-from scheduler.engine import Drafter, draft
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.engine.room import NAMES_MAX
 from scheduler.errors import JobFileError
 from scheduler.explain import could_ever_fit, explain
@@ -33,7 +33,7 @@ def explained(world: World, name: str = "default/web") -> dict[str, Any]:
     return found
 
 
-def test_a_job_file_asks_for_them_beside_the_others() -> None:
+def test_job_file_requests_them_next_to_cpu_and_memory() -> None:
     spec = asks({"cpu": 1, "ephemeral-storage": "2Gi", FPGA: 2, DONGLE: "1"})
     assert (spec.storage_bytes, spec.extended) == (2 * GIB, {DONGLE: 1, FPGA: 2})
     amounts = booked(spec)
@@ -42,7 +42,7 @@ def test_a_job_file_asks_for_them_beside_the_others() -> None:
 
 
 @pytest.mark.parametrize("requests", [{}, {"cpu": 1}, {"ephemeral-storage": "2Gi", FPGA: 2}])
-def test_a_job_file_that_was_read_says_the_same_when_it_is_sent(requests: dict[str, Any]) -> None:
+def test_parsed_job_file_round_trips_through_the_api(requests: dict[str, Any]) -> None:
     written = {"name": "web", "command": ["/bin/true"], "resources": {"requests": requests}}
     sent = msgspec.json.decode(msgspec.json.encode(job_from_object(written)))
     assert resolve_object(sent) == resolve_object(written)
@@ -51,23 +51,23 @@ def test_a_job_file_that_was_read_says_the_same_when_it_is_sent(requests: dict[s
 @pytest.mark.parametrize(
     ("requests", "field", "reason"),
     [
-        ({FPGA: 0}, FPGA, "no whole number"),
-        ({FPGA: "1.5"}, FPGA, "no whole number"),
-        ({FPGA: True}, FPGA, "no whole number"),
-        ({"fpga/": 1}, "fpga/", "no name of a resource"),
-        ({"kubernetes.io/batch": 1}, "kubernetes.io/batch", "no name of a resource"),
+        ({FPGA: 0}, FPGA, "not a whole number"),
+        ({FPGA: "1.5"}, FPGA, "not a whole number"),
+        ({FPGA: True}, FPGA, "not a whole number"),
+        ({"fpga/": 1}, "fpga/", "invalid resource name"),
+        ({"kubernetes.io/batch": 1}, "kubernetes.io/batch", "invalid resource name"),
         ({"ephemeral-storage": "1m"}, "ephemeral-storage", "thousandths of a byte"),
-        ({f"x.io/r{number}": 1 for number in range(17)}, "", "17 named resources, more than 16"),
+        ({f"x.io/r{number}": 1 for number in range(17)}, "", "17 extended resources, more than 16"),
     ],
 )
-def test_what_is_no_amount_of_a_resource_is_refused_with_its_field(requests: Any, field: str, reason: str) -> None:
+def test_invalid_amount_is_rejected_with_its_field(requests: Any, field: str, reason: str) -> None:
     with pytest.raises(JobFileError, match=reason) as caught:
         asks(requests)
     assert caught.value.details["field"] == f"resources.requests.{field}".rstrip(".")
     assert caught.value.hint
 
 
-def test_only_nodes_that_have_enough_left_get_the_work() -> None:
+def test_only_nodes_with_enough_free_capacity_are_chosen() -> None:
     world = World("a1")
     world.register("a2", storage=10 * GIB, extended={FPGA: 3})
     world.submit(asks({FPGA: 2, "ephemeral-storage": "4Gi"}, replicas=2))
@@ -101,7 +101,7 @@ def test_the_nearest_node_is_one_that_has_the_resource() -> None:
     assert explained(world)["nearest"] == {"node": "a2", "change": "free 2 more example.com/fpga on a2"}
 
 
-def test_where_nothing_is_left_nobody_is_told_to_request_nothing() -> None:
+def test_explanation_never_suggests_requesting_zero() -> None:
     world = World("a1", cpu=200)
     world.submit(job("full", replicas=2))
     world.schedule()
@@ -130,7 +130,7 @@ def test_a_stale_plan_cannot_overfill_a_node(first: dict[str, Any], code: str, r
     assert len(refused) == (2 if DONGLE in first.get("extended", {}) else 1)
 
 
-def test_one_number_is_two_ports_by_protocol() -> None:
+def test_tcp_and_udp_ports_with_one_number_do_not_conflict() -> None:
     world = World("a1")
     for name, ports in (("dns", {"ports": (53,), "udp": (53,)}), ("late", {"udp": (53,)}), ("web", {"ports": (80,)})):
         world.submit(job(name, **ports))
@@ -144,18 +144,18 @@ def test_one_number_is_two_ports_by_protocol() -> None:
     assert world.plan(world.at("default/late.0", "a1")).refused[0].reason == "port 53/UDP is taken on the node"
 
 
-def test_ports_of_udp_mean_the_nodes_own_network() -> None:
+def test_udp_ports_imply_the_host_network() -> None:
     dns = {"name": "dns", "hostPort": 53, "protocol": "UDP"}
     spec = asks({}, ports=[dns, {"name": "tcp", "hostPort": 53}])
     assert (spec.workload.network, spec.workload.host_ports()) == ("host", ((53, "UDP"), (53, "TCP")))
     assert asks({}, ports=[{"name": "tcp", "hostPort": 53}]).workload.protocols == ()
     for wrong in ({"network": "bridge", "ports": [dns]}, {"ports": [{**dns, "containerPort": 54}]}):
-        with pytest.raises(JobFileError, match="publishes ports of TCP alone") as caught:
+        with pytest.raises(JobFileError, match="publishes only TCP ports") as caught:
             asks({}, **wrong)
         assert caught.value.details["field"] == "ports[0].protocol"
 
 
-def test_a_name_that_joins_later_wakes_the_job_that_waits_for_it() -> None:
+def test_newly_advertised_resource_unblocks_its_job() -> None:
     world = World("a1")
     kept = Drafter(world.state)
     world.submit(job(extended={FPGA: 1}))
@@ -165,7 +165,7 @@ def test_a_name_that_joins_later_wakes_the_job_that_waits_for_it() -> None:
     assert placement.node == "a2"
 
 
-def test_names_that_nobody_has_any_more_make_place_for_others() -> None:
+def test_unused_resource_names_free_their_slots() -> None:
     """Replicas that started at different times count them in different places, and decide and refuse alike."""
     world = World()
     for number in range(NAMES_MAX // 16):
@@ -190,7 +190,7 @@ def test_names_that_nobody_has_any_more_make_place_for_others() -> None:
     assert [placement.node for placement in draft(world.state, world.now_ms).placements] == ["late"]
 
 
-def test_a_name_that_comes_back_keeps_its_place_beside_a_new_one() -> None:
+def test_returning_resource_name_keeps_its_slot() -> None:
     world = World()
     for extended in ({FPGA: 1}, {}, {FPGA: 1, DONGLE: 1}):
         world.register("a1", extended=extended)
@@ -198,7 +198,7 @@ def test_a_name_that_comes_back_keeps_its_place_beside_a_new_one() -> None:
     assert world.schedule().placed
 
 
-def test_less_important_work_leaves_for_what_only_it_holds() -> None:
+def test_lower_priority_is_preempted_for_an_extended_resource() -> None:
     world = World()
     world.register("a1", extended={FPGA: 1})
     world.submit(job("low", extended={FPGA: 1}))
@@ -208,7 +208,7 @@ def test_less_important_work_leaves_for_what_only_it_holds() -> None:
     assert [name for name, _ in placement.victims or ()] == ["default/low.0"]
 
 
-def test_data_of_before_these_fields_reads_as_nothing_asked_for() -> None:
+def test_older_data_decodes_as_no_request() -> None:
     node = commands.RegisterNode("a1", "i1", "b1", Capacity(1000, GIB, 100), "full", "", "10.0.0.1", 1)
     submit = commands.SubmitJob(job(), "r1", -1, 1)
     world, old = State(), State()
@@ -236,11 +236,11 @@ def test_data_of_before_these_fields_reads_as_nothing_asked_for() -> None:
         commands.Once("s", 1, commands.SubmitJob(job(udp=(53,)), "r", -1, 0)),
     ],
 )
-def test_what_an_older_program_would_decide_otherwise_stops_it(command: commands.Command) -> None:
+def test_new_resources_raise_the_command_version(command: commands.Command) -> None:
     assert commands.version_of(command) == 6
 
 
-def test_work_that_asks_for_what_nobody_has_is_not_taken_for_like_work_that_does_not() -> None:
+def test_request_for_an_unknown_resource_is_its_own_class() -> None:
     world = World("a1")
     drafter = Drafter(world.state)
     world.submit(job("plain"))

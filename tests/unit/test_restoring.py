@@ -1,4 +1,4 @@
-"""Backups that are not what was written, and directories that must not be touched."""
+"""Restore and recover: corrupt backups, and directories that must not be overwritten."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def reopened(directory: Path) -> tuple[Configuration, State, int]:
         store.close()
 
 
-def test_a_restored_directory_is_a_cluster_of_one_above_all_that_was(backup: Path, tmp_path: Path) -> None:
+def test_restore_creates_a_single_voter_cluster_with_higher_indexes(backup: Path, tmp_path: Path) -> None:
     revived = restore(backup, tmp_path / "new", OWNER, SeededDice(1), WALL_US)
     configuration, state, term = reopened(tmp_path / "new")
     assert (configuration.cluster_id, configuration.generation) == (BEFORE.cluster_id, WALL_US // 1000)
@@ -79,12 +79,12 @@ def test_a_restored_directory_is_a_cluster_of_one_above_all_that_was(backup: Pat
     assert (revived.index, revived.members_before) == (3, ("n1", "n2", "n3"))
 
 
-def test_a_clock_that_stands_at_zero_still_begins_a_later_generation(backup: Path, tmp_path: Path) -> None:
+def test_generation_increases_even_if_the_clock_is_zero(backup: Path, tmp_path: Path) -> None:
     assert restore(backup, tmp_path / "new", OWNER, SeededDice(1), 0).generation == 8
     assert reopened(tmp_path / "new")[1].index == 4
 
 
-def test_every_damaged_byte_and_every_length_that_is_missing_is_noticed(backup: Path, tmp_path: Path) -> None:
+def test_any_corrupt_byte_or_truncation_is_detected(backup: Path, tmp_path: Path) -> None:
     data = backup.read_bytes()
     spoilt = tmp_path / "spoilt"
     for place in range(0, len(data), 7):
@@ -95,7 +95,7 @@ def test_every_damaged_byte_and_every_length_that_is_missing_is_noticed(backup: 
     assert sorted(each.name for each in tmp_path.iterdir()) == ["replica", "spoilt"]
 
 
-def test_what_holds_something_is_not_written_over(backup: Path, tmp_path: Path) -> None:
+def test_non_empty_directory_is_not_overwritten(backup: Path, tmp_path: Path) -> None:
     (tmp_path / "used").mkdir()
     (tmp_path / "used" / "file").touch()
     for used in (tmp_path / "used", tmp_path / "used" / "file"):
@@ -107,7 +107,7 @@ def test_what_holds_something_is_not_written_over(backup: Path, tmp_path: Path) 
             inspect(nothing)
 
 
-def test_an_empty_directory_is_filled_where_it_is_since_it_may_be_a_mounted_disk(backup: Path, tmp_path: Path) -> None:
+def test_empty_directory_is_filled_in_place_because_it_may_be_a_mount(backup: Path, tmp_path: Path) -> None:
     disk, link = tmp_path / "disk", tmp_path / "link"
     (disk / "lost+found").mkdir(parents=True)
     link.symlink_to(disk)
@@ -117,9 +117,7 @@ def test_an_empty_directory_is_filled_where_it_is_since_it_may_be_a_mounted_disk
     assert reopened(disk)[1].index == WALL_US
 
 
-def test_a_restore_that_fails_leaves_nothing_in_the_way_of_the_next_one(
-    backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_restore_can_be_retried(backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -153,7 +151,7 @@ def test_a_survivor_keeps_its_whole_log_and_leads_alone(tmp_path: Path) -> None:
     assert revived.index == 3
 
 
-def test_there_is_nothing_to_recover_where_no_cluster_was(tmp_path: Path) -> None:
+def test_recover_fails_without_an_existing_cluster(tmp_path: Path) -> None:
     with pytest.raises(RestoreError):
         survivor(tmp_path / "nowhere", OWNER, SeededDice(1))
     assert not (tmp_path / "nowhere").exists()

@@ -1,4 +1,4 @@
-"""The consistent-hash ring (A10): who owns a key, how evenly, and what moves when owners change."""
+"""The consistent-hash ring: ownership, balance, and key movement when owners change."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def test_the_order_of_owners_and_repetitions_do_not_matter() -> None:
     assert owners_of(Ring(["n3", "n1", "n2", "n1"])) == owners_of(Ring(["n1", "n2", "n3"]))
 
 
-def test_nobody_owns_keys_of_an_empty_ring() -> None:
+def test_empty_ring_has_no_owner() -> None:
     ring = Ring([])
     assert ring.owner("a1") is None
     assert ring.numbers_at(positions(["a1", "a2"])).tolist() == [-1, -1]
 
 
-def test_many_keys_at_once_get_the_owners_they_get_one_by_one() -> None:
+def test_vectorized_lookup_matches_single_lookups() -> None:
     ring = Ring(NAMES[:5])
     numbers = ring.numbers_at(positions(KEYS)).tolist()
     assert [ring.owners[number] for number in numbers] == list(owners_of(ring).values())

@@ -1,4 +1,4 @@
-"""The leader's part in rollouts: when it looks, and at how many at a time."""
+"""The deployment controller processes rollouts in batches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.virtual_loop import run_virtually
 
 
-def test_of_many_rollouts_a_few_go_on_at_a_time_and_none_is_forgotten() -> None:
+def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
     names = [f"j{number:03}" for number in range(2 * JOBS_AT_ONCE + 1)]
     world = World("a1", cpu=1000 * len(names), memory=1 << 40, pids=100 * len(names))
 

@@ -1,4 +1,4 @@
-"""Rollouts and drains against the state: how many are away, when the next go, and going back."""
+"""Rolling updates, drains and rollbacks against the state machine."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_a_new_revision_replaces_one_at_a_time_and_waits_until_it_is_ready() -> 
     assert cluster.look() is None
 
 
-def test_a_submission_by_a_clock_that_is_behind_leaves_as_many_at_work() -> None:
+def test_submission_with_a_slow_clock_respects_max_unavailable() -> None:
     cluster = deployed()
     cluster.now_ms -= 60_000
     cluster.submit(web("2"))
@@ -120,7 +120,7 @@ def test_a_submission_by_a_clock_that_is_behind_leaves_as_many_at_work() -> None
     assert cluster.running() == 3, "what runs of the revision before is at work, whatever the time"
 
 
-def test_a_revision_that_does_not_work_stops_its_own_rollout() -> None:
+def test_broken_revision_stalls_its_own_rollout() -> None:
     cluster = deployed()
     cluster.submit(web("bad"))
     cluster.settle(broken="bad", seconds=300)
@@ -131,7 +131,7 @@ def test_a_revision_that_does_not_work_stops_its_own_rollout() -> None:
     assert set(cluster.versions().values()) == {"3"}
 
 
-def test_a_stalled_rollout_goes_back_by_itself_if_it_may_and_only_once() -> None:
+def test_stalled_rollout_rolls_back_automatically_only_once() -> None:
     cluster = deployed(auto_rollback=True)
     cluster.submit(web("bad", auto_rollback=True))
     cluster.settle(broken="bad", seconds=120)
@@ -188,10 +188,10 @@ def test_checker_detects_a_rollback_to_a_broken_revision(mutations: tuple[str, .
     cluster.settle(seconds=8)
     with in_force(mutations):
         release_broken(cluster, 2)
-    assert ("never stable" in str(cluster.finding("rollouts-gradual"))) == bool(mutations)
+    assert ("never stable" in str(cluster.finding("rollout-limits"))) == bool(mutations)
 
 
-def test_going_back_restarts_only_what_was_replaced() -> None:
+def test_rollback_restarts_only_replaced_allocations() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
@@ -203,7 +203,7 @@ def test_going_back_restarts_only_what_was_replaced() -> None:
     assert kept == [2, 3]
 
 
-def test_going_back_takes_over_nothing_of_other_revisions() -> None:
+def test_rollback_adopts_no_allocations_of_other_revisions() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
@@ -215,7 +215,7 @@ def test_going_back_takes_over_nothing_of_other_revisions() -> None:
     assert kept == [1], "0 was stopped for the third revision, 2 and 3 were still of the first"
 
 
-def test_going_back_runs_a_batch_again_that_had_ended() -> None:
+def test_rollback_reruns_a_finished_batch() -> None:
     cluster = Cluster("a1")
     for command, end in (("sum", OK), ("wrong", None), ("sum", None)):
         cluster.submit(job(kind="batch", command=(command,)))
@@ -238,7 +238,7 @@ def test_canaries_wait_to_be_promoted_and_crashes_do_not_widen_them_while_they_r
     assert set(cluster.versions().values()) == {"2"}
 
 
-def test_a_drained_node_is_left_one_allocation_at_a_time() -> None:
+def test_drain_moves_one_allocation_at_a_time() -> None:
     cluster = deployed()
     cluster.register("a3")
     cluster.cordon("a1", "draining")
@@ -252,7 +252,7 @@ def test_a_drained_node_is_left_one_allocation_at_a_time() -> None:
     assert cluster.state.node("a1")["state"] == "draining"  # type: ignore[index]
 
 
-def test_those_that_have_to_be_near_each_other_leave_a_drained_rack_together_or_not_at_all() -> None:
+def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> None:
     cluster = Cluster("a1", "b1")
     for node in ("a1", "b1"):
         cluster.apply(commands.SetNodeLabels(node, {"rack": node[0]}, (), cluster.now_ms))
@@ -264,7 +264,7 @@ def test_those_that_have_to_be_near_each_other_leave_a_drained_rack_together_or_
     cluster.cordon(home, "draining")
     cluster.settle()
     (waits,) = cluster.state.node(home)["waits_for"]  # type: ignore[index]
-    assert waits["why"].endswith("they have to be near each other: with strategy Recreate all would move at once")
+    assert waits["why"].endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
     cluster.submit(replace(together, update=AT_ONCE))
     cluster.settle()
     assert {cluster.shown(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
@@ -308,7 +308,7 @@ def test_a_batch_on_a_drained_node_may_finish() -> None:
     assert cluster.look() is None
 
 
-def test_scaling_and_another_strategy_begin_no_rollout() -> None:
+def test_scaling_or_changing_strategy_starts_no_rollout() -> None:
     cluster = deployed()
     cluster.submit(web("1", replicas=3, unavailable_max=2))
     assert cluster.look() is None
@@ -323,7 +323,7 @@ def test_a_job_that_is_stopped_while_it_rolls_needs_no_further_step() -> None:
     assert cluster.look() is None
 
 
-def test_an_earlier_revision_keeps_the_present_size() -> None:
+def test_rollback_keeps_the_current_replica_count() -> None:
     cluster = deployed()
     cluster.submit(web("2", replicas=6))
     spec = cluster.state.revision(WEB, 1)
@@ -332,7 +332,7 @@ def test_an_earlier_revision_keeps_the_present_size() -> None:
     assert cluster.state.revision(WEB, 7) is None
 
 
-def test_going_back_after_scaling_down_leaves_as_many_at_work_as_the_present_size_asks_for() -> None:
+def test_rollback_after_scale_down_uses_max_unavailable_of_the_current_size() -> None:
     cluster = deployed(8, unavailable_max=2)
     for replicas, room in ((8, 2), (2, 1)):
         cluster.submit(web("2", replicas, unavailable_max=room))
@@ -345,7 +345,7 @@ def test_going_back_after_scaling_down_leaves_as_many_at_work_as_the_present_siz
     assert cluster.versions() == {f"{WEB}.0": "1", f"{WEB}.1": "1"}
 
 
-def test_a_batch_that_was_a_service_is_updated_like_one_again() -> None:
+def test_batch_changed_back_to_a_service_gets_rolling_updates() -> None:
     cluster = deployed()
     cluster.submit(job(kind="batch"))
     spec = cluster.state.revision(WEB, 1)
@@ -353,7 +353,7 @@ def test_a_batch_that_was_a_service_is_updated_like_one_again() -> None:
     assert spec.update == ROLLING
 
 
-def test_what_runs_of_a_revision_that_is_forgotten_is_stopped() -> None:
+def test_allocations_of_a_dropped_revision_are_stopped() -> None:
     cluster = Cluster("a1", "a2")
     cluster.submit(web("1"))
     cluster.settle(seconds=2)  # too short to become stable
@@ -366,7 +366,7 @@ def test_what_runs_of_a_revision_that_is_forgotten_is_stopped() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_whatever_is_submitted_the_last_revision_arrives_and_enough_stay_at_work(seed: int) -> None:
+def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> None:
     """Random sizes, revisions, canaries, drains and restarts; a state that was read back decides the same."""
     dice = Random(seed)
     replicas, room, canary = dice.randint(2, 9), dice.randint(1, 3), dice.randint(0, 1)
@@ -402,7 +402,7 @@ def test_whatever_is_submitted_the_last_revision_arrives_and_enough_stay_at_work
             {"strategy": {"type": "Recreate", "rollingUpdate": {"maxUnavailable": 1}}},
             "strategy.rollingUpdate has no meaning with Recreate",
         ),
-        ({"minReadySeconds": 30, "progressDeadlineSeconds": 30}, "nothing is ready within progressDeadlineSeconds"),
+        ({"minReadySeconds": 30, "progressDeadlineSeconds": 30}, "must be greater than minReadySeconds"),
         ({"minReadySeconds": 600}, "progressDeadlineSeconds .600."),
         ({"progressDeadlineSeconds": 4}, "minReadySeconds .5."),
         ({"kind": "batch", "minReadySeconds": 3}, "minReadySeconds has no meaning for a batch"),
@@ -411,7 +411,7 @@ def test_whatever_is_submitted_the_last_revision_arrives_and_enough_stay_at_work
         ({"strategy": {"rollingUpdate": {"maxUnavailable": 0}}}, "maxUnavailable"),
     ],
 )
-def test_a_strategy_that_says_nothing_is_refused(changes: dict[str, Any], said: str) -> None:
+def test_ineffective_strategy_is_rejected(changes: dict[str, Any], said: str) -> None:
     with pytest.raises(JobFileError, match=said):
         resolve_object({"name": "web", "command": ["/bin/true"], **changes})
 
@@ -422,6 +422,6 @@ def test_canaries_leave_one_allocation_until_they_are_promoted(replicas: int, ca
     assert resolve_object(file).update.canary == waits_after
 
 
-def test_a_quarter_may_be_away_but_one_at_least() -> None:
+def test_max_unavailable_defaults_to_a_quarter_but_at_least_one() -> None:
     sizes = {replicas: resolve_object({"name": "w", "command": ["x"], "replicas": replicas}) for replicas in (1, 7, 9)}
     assert {replicas: spec.update.unavailable_max for replicas, spec in sizes.items()} == {1: 1, 7: 1, 9: 2}

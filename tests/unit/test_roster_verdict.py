@@ -1,4 +1,4 @@
-"""The verdict over the rows of all replicas."""
+"""Deriving cluster health from the status of all replicas."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ def row(name: str, role: str = "follower", term: int = 4, leader: str | None = "
     return Row(name, role, term, leader, 10, 10)
 
 
-def test_three_of_three_survive_one_loss() -> None:
+def test_three_of_three_tolerate_one_failure() -> None:
     found = verdict([row("n1", "leader"), row("n2"), row("n3")])
     assert (found.available, found.survives, found.leader, found.term) == (True, 1, "n1", 4)
 
 
-def test_two_of_three_survive_none() -> None:
+def test_two_of_three_tolerate_no_failure() -> None:
     found = verdict([row("n1", "leader"), row("n2"), Row("n3", "unreachable")])
     assert (found.available, found.survives) == (True, 0)
 
@@ -37,7 +37,7 @@ def test_a_deposed_leader_of_an_older_term_does_not_count() -> None:
     assert (found.available, found.leader, found.term, found.survives) == (True, "n2", 5, 0)
 
 
-def test_an_election_is_said_to_be_one() -> None:
+def test_election_in_progress_is_reported() -> None:
     found = verdict([row("n1", "candidate", 5, None), row("n2", term=4), row("n3", term=4)])
     assert (found.available, found.leader) == (False, None)
     assert "election" in found.why
@@ -48,7 +48,7 @@ def test_a_single_replica_is_healthy_alone() -> None:
     assert (found.available, found.survives) == (True, 0)
 
 
-def test_a_learner_follows_and_counts_for_nothing() -> None:
+def test_learner_does_not_count_towards_quorum() -> None:
     """n3 lost its disk: until it votes again, n1 and n2 are all there is, whether it is a voter by name or not."""
     for voters in (("n1", "n2", "n3"), ("n1", "n2")):
         leading = replace(row("n1", "leader"), halves=(voters,))
@@ -67,17 +67,17 @@ def test_while_a_configuration_is_joint_both_sets_of_voters_must_survive() -> No
     assert "1 of 2 voters answer, 2 are needed" in found.why
 
 
-def test_without_a_leader_the_voters_are_those_of_whoever_knows_most() -> None:
+def test_without_a_leader_voters_come_from_the_most_up_to_date_replica() -> None:
     knows = replace(row("n1", "pre-candidate", leader=None), halves=(("n1", "n2", "n3"),))
     found = verdict([knows, Row("n2", "unreachable"), replace(row("n3", "learner", 0, None), halves=())])
     assert found.why == "no quorum: 1 of 3 replicas answer, 2 are needed; not reached: n2"
 
 
-def test_five_survive_two() -> None:
+def test_five_tolerate_two_failures() -> None:
     assert verdict([row("n1", "leader"), *(row(f"n{i}") for i in range(2, 6))]).survives == 2
 
 
-async def test_a_silent_member_is_shown_as_unreachable_and_others_as_they_say() -> None:
+async def test_silent_member_is_shown_as_unreachable() -> None:
     class Wire:
         async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
             assert to != "n4", "who is not linked is not asked"

@@ -1,4 +1,4 @@
-"""Who shares a round trip with whom."""
+"""Concurrent requests share a round trip."""
 
 from __future__ import annotations
 
@@ -65,5 +65,5 @@ async def _story() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-def test_a_question_joins_the_next_round_and_a_round_that_hangs_holds_it_up_for_a_while_only() -> None:
+def test_request_joins_the_next_round_and_a_hung_round_delays_it_only_briefly() -> None:
     run_virtually(_story())

@@ -1,4 +1,4 @@
-"""Rules of affinity, spreading and neighbours against slow, plain ones: node by node, workload by workload."""
+"""Compare node affinity, pod affinity and topology spread with simple reference implementations."""
 
 from __future__ import annotations
 
@@ -302,7 +302,7 @@ def test_each_node_is_given_the_first_rule_it_fails(situation: tuple[list[Node],
 @given(
     situations(), st.lists(st.integers(0, 2), min_size=1, max_size=6), st.sampled_from([1, 8]), st.sampled_from([1, 4])
 )
-def test_the_class_table_decides_like_looking_at_everything_anew(
+def test_score_table_matches_uncached_placement(
     situation: tuple[list[Node], list[Job]], order: list[int], tries: int, few: int
 ) -> None:
     nodes, jobs = situation
@@ -324,7 +324,7 @@ def decide_in_order(table: Table, nodes: list[Node], jobs: list[Job], order: lis
             nodes[decision.slot].work.append((job.id, job.new))
 
 
-def test_a_node_without_room_is_no_measure_of_what_is_preferred() -> None:
+def test_full_node_does_not_affect_preference_normalization() -> None:
     def others(app: str) -> WeightedNeighbourTerm:
         return WeightedNeighbourTerm(10, NeighbourTerm("zone", LabelSelector({"app": app})))
 
@@ -342,7 +342,7 @@ def test_a_node_without_room_is_no_measure_of_what_is_preferred() -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(situations())
-def test_preferred_neighbours_weigh_in_both_directions(situation: tuple[list[Node], list[Job]]) -> None:
+def test_preferred_pod_affinity_counts_in_both_directions(situation: tuple[list[Node], list[Job]]) -> None:
     nodes, jobs = situation
     world = world_of(nodes, jobs)
     for job in jobs:

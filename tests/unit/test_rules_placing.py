@@ -1,4 +1,4 @@
-"""Affinity, spreading and neighbours, from the job file to the decision, the check at apply and the explanation."""
+"""Affinity and topology spread, from the job file through planning and apply to the explanation."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler import commands
-from scheduler.engine import Drafter, draft, place
+from scheduler.engine import place
 from scheduler.engine.decision import NOWHERE
-from scheduler.engine.flights import request_for
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.errors import JobFileError
 from scheduler.explain import could_ever_fit, explain
 from scheduler.jobfile import load_job
@@ -21,6 +21,7 @@ from scheduler.state import State, snapshot
 from scheduler.state.paged import Page
 from scheduler.state.snapshot import FORMAT, thaw
 from scheduler.state.submission import _LATER_FIELDS, _LATER_OF_WORKLOAD, _digest
+from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
 
 REQUIRED, PREFERRED = (f"{word}DuringSchedulingIgnoredDuringExecution" for word in ("required", "preferred"))
@@ -97,7 +98,7 @@ def test_required_node_affinity_decides_and_is_checked_again() -> None:
     assert set(homes(world)) == {"a2", "b1"}
 
 
-def test_a_job_without_a_node_of_its_affinity_waits_and_says_which_label_would_help() -> None:
+def test_unmatched_node_affinity_waits_and_suggests_a_label() -> None:
     world = zones(a1="a")
     world.submit(spec(affinity=nodes(is_in("zone", "x"))))
     world.schedule()
@@ -113,11 +114,11 @@ def test_a_job_without_a_node_of_its_affinity_waits_and_says_which_label_would_h
     [
         (
             {"affinity": nodes({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["a9"]}]})},
-            "ask for less than metadata.name In a9, which no label mends",
+            "relax metadata.name In a9, which no label can satisfy",
         ),
         (
             {"pool": "all", "affinity": nodes(is_in("skerry/pool", "x"))},
-            "ask for less than skerry/pool In x, which no label mends",
+            "relax skerry/pool In x, which no label can satisfy",
         ),
         ({"affinity": nodes(is_in("skerry/pool", "x"), is_in("zone", "x"))}, "label a1 so that zone In x"),
         ({"affinity": neighbours("podAffinity", "db", "rack")}, "label a1 with its rack"),
@@ -128,7 +129,7 @@ def test_a_job_without_a_node_of_its_affinity_waits_and_says_which_label_would_h
         ),
     ],
 )
-def test_the_change_that_is_proposed_is_one_that_can_be_made_and_helps(rules: dict[str, Any], change: str) -> None:
+def test_suggested_change_is_possible_and_helps(rules: dict[str, Any], change: str) -> None:
     world = zones(a1="a")
     world.submit(spec(**rules))
     assert explained(world)["nearest"] == {"node": "a1", "change": change}
@@ -164,11 +165,11 @@ def test_a_plan_that_would_break_the_spread_is_refused_at_apply() -> None:
     world.submit(spec(replicas=3, topologySpreadConstraints=[evenly(maxSkew=1)]))
     both = (world.at("default/web.0", "a1"), world.at("default/web.1", "a2"))
     done = world.plan(*both)
-    assert [row.code for row in done.refused] == ["not-spread"]
+    assert [row.code for row in done.refused] == ["topology-spread"]
     assert filters(world) == {"a1": "topology-spread", "a2": "topology-spread", "b1": None, "c1": None}
 
 
-def test_spreading_waits_for_the_domains_it_was_promised() -> None:
+def test_spread_waits_for_min_domains() -> None:
     world = zones(a1="a", b1="b")
     world.submit(spec(replicas=4, topologySpreadConstraints=[evenly(minDomains=3)]))
     world.schedule()
@@ -191,16 +192,16 @@ def test_a_soft_spread_gives_way_where_a_hard_one_would_wait() -> None:
     assert len(homes(world)) == 9
 
 
-def test_apart_from_its_own_kind_means_one_a_domain() -> None:
+def test_self_anti_affinity_allows_one_replica_per_domain() -> None:
     world = zones(**FOUR)
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     assert world.schedule().refused == ()
     assert per_zone(world) == {"a": 1, "b": 1, "c": 1}
     assert set(filters(world).values()) == {"anti-affinity"}
-    assert refusal(world, "default/web.3", "a2") == "not-apart"
+    assert refusal(world, "default/web.3", "a2") == "anti-affinity"
 
 
-def test_apart_holds_in_both_directions_within_one_draft_and_at_apply() -> None:
+def test_anti_affinity_holds_in_both_directions_in_a_plan_and_at_apply() -> None:
     world = zones(a1="a", b1="b")
     world.submit(spec("loner", affinity=neighbours("podAntiAffinity", "web")))
     world.submit(spec("web", replicas=3, labels={"app": "web"}))
@@ -209,11 +210,11 @@ def test_apart_holds_in_both_directions_within_one_draft_and_at_apply() -> None:
     assert home not in homes(world)
     assert len(homes(world)) == 3
     world.submit(spec("late", labels={"app": "web"}))
-    assert refusal(world, "default/late.0", home) == "not-apart"
+    assert refusal(world, "default/late.0", home) == "anti-affinity"
     assert filters(world, "late")[home] == "anti-affinity"
 
 
-def test_near_another_job_waits_for_it_and_then_follows() -> None:
+def test_pod_affinity_waits_for_its_target_and_then_follows_it() -> None:
     world = zones(**FOUR)
     world.submit(spec("side", replicas=2, affinity=neighbours("podAffinity", "web")))
     world.schedule()
@@ -224,10 +225,10 @@ def test_near_another_job_waits_for_it_and_then_follows() -> None:
     world.schedule()
     assert per_zone(world, "side") == {"a": 2}
     world.submit(spec("more", affinity=neighbours("podAffinity", "web")))
-    assert refusal(world, "default/more.0", "b1") == "not-near"
+    assert refusal(world, "default/more.0", "b1") == "affinity"
 
 
-def test_the_first_of_its_kind_may_be_near_nobody() -> None:
+def test_first_replica_with_self_affinity_can_be_placed() -> None:
     world = zones(**FOUR)
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAffinity", "web")))
     assert world.schedule().refused == ()
@@ -236,7 +237,7 @@ def test_the_first_of_its_kind_may_be_near_nobody() -> None:
 
 
 @pytest.mark.parametrize(("kind", "alike"), [("podAffinity", True), ("podAntiAffinity", False)])
-def test_preferred_neighbours_draw_and_repel(kind: str, alike: bool) -> None:
+def test_preferred_pod_affinity_attracts_and_anti_affinity_repels(kind: str, alike: bool) -> None:
     world = zones(**FOUR)
     world.submit(spec(labels={"app": "web"}, nodeSelector={"skerry/node": "b1"}))
     world.schedule()
@@ -245,7 +246,7 @@ def test_preferred_neighbours_draw_and_repel(kind: str, alike: bool) -> None:
     assert set(per_zone(world, "side")) == ({"b"} if alike else {"a", "c"})
 
 
-def test_another_namespace_is_not_meant_unless_it_is_named() -> None:
+def test_term_matches_other_namespaces_only_if_named() -> None:
     world = zones(a1="a", b1="b")
     world.submit(spec(labels={"app": "web"}, namespace="prod", nodeSelector={"zone": "a"}))
     world.schedule()
@@ -284,7 +285,7 @@ def test_rules_of_others_do_not_make_a_job_impossible() -> None:
     assert could_ever_fit(world.state, job("other")) is None
 
 
-def test_what_is_in_flight_counts_for_the_rules() -> None:
+def test_in_flight_placements_count_for_the_rules() -> None:
     world = zones(**FOUR)
     world.submit(spec(replicas=3, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     first = draft(world.state, world.now_ms, limit=1).placements
@@ -339,7 +340,7 @@ def as_before_there_were_rules(state: State) -> list[bytes]:
     return [len(frame).to_bytes(4, "little") + frame for frame in frames]
 
 
-def test_a_snapshot_of_before_there_were_rules_is_read_and_compares_equal() -> None:
+def test_snapshot_without_rule_fields_loads_and_compares_equal() -> None:
     world = zones(**FOUR)
     world.submit(job(replicas=2))
     world.schedule()
@@ -348,7 +349,7 @@ def test_a_snapshot_of_before_there_were_rules_is_read_and_compares_equal() -> N
     assert snapshot.FrozenState(world.state.index, 1, books).digest() == world.state.freeze().digest()
 
 
-def test_a_job_that_loses_its_rules_is_no_longer_looked_at() -> None:
+def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     world = zones(**FOUR)
     ruled = spec(topologySpreadConstraints=[evenly()])
     world.submit(ruled)
@@ -357,7 +358,7 @@ def test_a_job_that_loses_its_rules_is_no_longer_looked_at() -> None:
     assert not world.state.books.jobs.ruled
 
 
-def test_a_repeated_submission_of_before_there_were_rules_is_recognised() -> None:
+def test_retried_submission_without_rule_fields_is_recognised() -> None:
     """Its digest was made from the fields of then."""
     world = zones(a1="a")
     first = world.submit(job(), request="once")
@@ -385,13 +386,13 @@ def test_one_plan_is_checked_against_what_it_has_placed_itself() -> None:
     ]
     done = world.plan(*plan)
     assert [(row.allocation, row.code) for row in done.refused] == [
-        ("default/web.1", "not-apart"),
-        ("default/other.1", "not-apart"),
+        ("default/web.1", "anti-affinity"),
+        ("default/other.1", "anti-affinity"),
     ]
     assert [placed[0] for placed in done.placed] == ["default/web.0", "default/other.0", "default/web.2"]
 
 
-def test_what_a_plan_has_placed_is_counted_once_by_a_rule_that_is_asked_later() -> None:
+def test_placement_is_counted_once_by_a_counter_built_later() -> None:
     world = zones(**FOUR)
     world.submit(spec("first", affinity=neighbours("podAntiAffinity", "web")))
     world.submit(spec("seen", labels={"app": "seen"}))
@@ -401,7 +402,7 @@ def test_what_a_plan_has_placed_is_counted_once_by_a_rule_that_is_asked_later() 
     assert world.plan(*plan).refused == ()
 
 
-def test_spares_keep_to_the_rules_too() -> None:
+def test_fallback_nodes_obey_the_rules() -> None:
     world = zones(**FOUR)
     world.submit(spec("web", 2, affinity=neighbours("podAntiAffinity", "web"), labels={"app": "web"}))
     one, two = draft(world.state, world.now_ms).placements
@@ -410,7 +411,7 @@ def test_spares_keep_to_the_rules_too() -> None:
     assert two.spares
 
 
-def test_what_came_to_nothing_and_has_other_labels_since_keeps_nobody_away() -> None:
+def test_abandoned_placement_of_a_relabelled_job_blocks_nothing() -> None:
     world = zones(a1="a")
     drafter = Drafter(world.state)
     world.submit(spec("web", affinity=neighbours("podAntiAffinity", "db")))
@@ -432,7 +433,7 @@ def test_what_came_to_nothing_and_has_other_labels_since_keeps_nobody_away() -> 
         {"affinity": neighbours("podAffinity", "db"), "topologySpreadConstraints": [evenly("rack")]},
     ],
 )
-def test_among_many_domains_each_placement_is_that_of_looking_at_all_nodes(rules: dict[str, Any]) -> None:
+def test_placement_with_many_domains_matches_a_full_scan(rules: dict[str, Any]) -> None:
     world = World()
     for number in range(120):
         world.register(f"n{number}", cpu=4000 + 500 * (number * 7 % 11))
@@ -453,7 +454,7 @@ def test_among_many_domains_each_placement_is_that_of_looking_at_all_nodes(rules
     assert count == 31 or (count > 5 and place(state.world(), web) == NOWHERE)
 
 
-def test_nobody_is_displaced_for_a_copy_that_has_free_room_once_the_nominated_one_has_arrived() -> None:
+def test_no_preemption_for_a_replica_that_fits_once_the_nominated_one_is_placed() -> None:
     world = zones(a1="a", b1="b")
     world.submit(job("low", replicas=2, cpu_millicores=2000, node_selector=(("zone", "a"),)))
     world.schedule()

@@ -1,4 +1,4 @@
-"""What holds for the sandboxer's decisions whatever happens in whatever order."""
+"""Invariants of the sandboxer's state machine under arbitrary event orders."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from agents.sandboxer.spec import Key, parse
 MS = 1_000_000
 ALLOCATIONS = st.sampled_from(["default/a.0", "default/b.0"])
 EPOCHS = st.integers(1, 6)
-RUN_MS_MAX = (0, 30, 120)
+ACTIVE_DEADLINE_MS_MAX = (0, 30, 120)
 """Of an epoch, by its remainder."""
 STATUSES = st.sampled_from([ev.Status(0, None), ev.Status(3, None), ev.Status(None, 9), ev.Status(None, None)])
 
@@ -60,8 +60,8 @@ class Node(RuleBasedStateMachine):
             case ev.TimedOut():
                 key = (effect.record["allocation"], effect.record["epoch"])
                 assert self.alive[key], "timed out although it had ended"
-                assert RUN_MS_MAX[key[1] % 3], "timed out although it may run for ever"
-                assert self.now_ms - self.began_ms[key] >= RUN_MS_MAX[key[1] % 3], "timed out too early"
+                assert ACTIVE_DEADLINE_MS_MAX[key[1] % 3], "timed out although it may run for ever"
+                assert self.now_ms - self.began_ms[key] >= ACTIVE_DEADLINE_MS_MAX[key[1] % 3], "timed out too early"
             case ev.Announce() if effect.kind == "exited":
                 key = (effect.record["allocation"], effect.record["epoch"])
                 assert not self.alive.get(key), "an exit was announced of what still runs"
@@ -97,7 +97,7 @@ class Node(RuleBasedStateMachine):
             "memory_bytes": 0,
             "pids": 0,
             "grace_ms": 50,
-            "run_ms_max": RUN_MS_MAX[epoch % 3],
+            "active_deadline_ms": ACTIVE_DEADLINE_MS_MAX[epoch % 3],
             "on_disconnect": "keep",
         }
         self.step(ev.StartAsked(self.caller(), parse(fields)))
@@ -161,7 +161,7 @@ class Node(RuleBasedStateMachine):
             self.began_ms[key] = self.now_ms
             self.step(ev.Spawned(key, 50, 0))
 
-    @rule(elapsed_ms=st.integers(0, 100) | st.sampled_from([bound_ms - 1 for bound_ms in RUN_MS_MAX[1:]]))
+    @rule(elapsed_ms=st.integers(0, 100) | st.sampled_from([bound_ms - 1 for bound_ms in ACTIVE_DEADLINE_MS_MAX[1:]]))
     def wait(self, elapsed_ms: int) -> None:
         self.now_ms += elapsed_ms
         self.step(ev.Tick())
@@ -169,7 +169,7 @@ class Node(RuleBasedStateMachine):
             (record["allocation"], record["epoch"]) for record in self.core.records() if record["state"] == "running"
         }
         for key in running & set(self.began_ms):
-            bound_ms = RUN_MS_MAX[key[1] % 3]
+            bound_ms = ACTIVE_DEADLINE_MS_MAX[key[1] % 3]
             assert not bound_ms or self.now_ms - self.began_ms[key] < bound_ms, "it runs on after its time"
 
     @invariant()

@@ -1,4 +1,4 @@
-"""The sandboxer's decisions, one rule a test."""
+"""The sandboxer's state machine, with one test per rule."""
 
 from __future__ import annotations
 
@@ -53,14 +53,14 @@ def test_an_epoch_at_or_below_the_floor_never_starts(epoch: int) -> None:
     assert not of(driver.effects, ev.Spawn)
 
 
-def test_a_stop_fences_before_the_disk_knows() -> None:
+def test_stop_fences_before_its_record_is_durable() -> None:
     driver = Driver(durable=False)
     [reply] = of(driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 0)), ev.Reply)
     assert reply.fields == {"record": None}
     assert refusal(driver.step(ev.StartAsked(CALLER, spec(epoch=5)))) == "stale-epoch"
 
 
-def test_a_fence_below_a_pending_start_outlives_that_starts_refusal() -> None:
+def test_fence_below_a_pending_start_survives_that_starts_rollback() -> None:
     driver = Driver(durable=False)
     driver.step(ev.StartAsked(CALLER, spec(epoch=5)))
     driver.step(ev.StopAsked(CALLER, "default/web.0", 3, 0))
@@ -102,7 +102,7 @@ def test_a_stop_terminates_then_kills_after_the_grace() -> None:
     assert driver.end(card, ev.Status(None, 9))["reason"] == "stopped"
 
 
-def test_a_stop_is_of_one_allocation_and_of_no_later_epoch() -> None:
+def test_stop_affects_only_its_allocation_and_no_later_epoch() -> None:
     driver = Driver()
     driver.running(allocation="default/other.0", epoch=3)
     driver.running(epoch=5)
@@ -120,7 +120,7 @@ def test_a_second_stop_may_shorten_the_grace_but_not_lengthen_it() -> None:
     assert driver.core.next_deadline_ns() == 100 * MS
 
 
-def test_a_stop_is_written_down_with_its_reason_for_the_next_sandboxer_to_finish() -> None:
+def test_stop_is_journaled_with_its_reason() -> None:
     driver = Driver()
     card = driver.running()
     records = [effect.record for effect in of(driver.step(ev.StopAsked(CALLER, *card.key, 500)), ev.Journal)]
@@ -135,7 +135,7 @@ def test_a_stop_without_grace_kills_at_once() -> None:
     assert not of(effects, ev.Terminate)
 
 
-def test_a_stop_of_what_has_ended_tells_of_its_end_and_does_nothing() -> None:
+def test_stop_of_an_exited_attempt_only_returns_its_record() -> None:
     driver = Driver()
     card = driver.running()
     driver.end(card, ev.Status(0, None))
@@ -177,16 +177,16 @@ def test_cgroups_go_only_after_the_exit_is_durable() -> None:
         (ev.Status(None, None), 1, ("lost", None, None, False)),
     ],
 )
-def test_the_reason_follows_from_the_evidence(
+def test_exit_reason_is_derived_from_status_and_oom_kills(
     status: ev.Status, oom_kills: int, expected: tuple[str, int | None, int | None, bool]
 ) -> None:
     driver = Driver()
     ended = driver.end(driver.running(), status, oom_kills)
     assert (ended["reason"], ended["code"], ended["signal"], ended["status_known"]) == expected
-    assert ("for memory" in ended["detail"]) == (oom_kills > 0 and ended["reason"] != "oom")
+    assert ("OOM killer" in ended["detail"]) == (oom_kills > 0 and ended["reason"] != "oom")
 
 
-def test_running_out_of_memory_ends_the_whole_workload_and_is_told_once() -> None:
+def test_oom_kills_the_whole_workload_and_is_announced_once() -> None:
     driver = Driver()
     card = driver.running()
     effects = driver.step(ev.OomSeen(card.key, 1))
@@ -196,7 +196,7 @@ def test_running_out_of_memory_ends_the_whole_workload_and_is_told_once() -> Non
     assert driver.end(card, ev.Status(None, 9), 1)["reason"] == "oom"
 
 
-def test_a_failed_start_is_told_with_its_reason_and_no_status() -> None:
+def test_failed_start_has_a_reason_and_no_exit_status() -> None:
     driver = Driver()
     driver.step(ev.StartAsked(CALLER, spec()))
     driver.step(ev.Spawned(spec().card.key, 100, 0))
@@ -239,7 +239,7 @@ def test_forgetting_needs_an_exit_and_keeps_the_fence() -> None:
     assert of(driver.step(ev.ForgetAsked(CALLER, "default/none.0", 1)), ev.Reply)
 
 
-def test_what_is_forgotten_before_its_exit_is_durable_goes_as_soon_as_it_is() -> None:
+def test_attempt_forgotten_early_is_dropped_once_its_exit_is_durable() -> None:
     driver = Driver()
     card = driver.running()
     driver.durable = False
@@ -284,7 +284,7 @@ def survivor(**more: Any) -> ev.Survivor:
     return ev.Survivor(**fields)
 
 
-def test_a_running_survivor_is_adopted_and_its_epoch_fenced() -> None:
+def test_recovered_running_attempt_is_adopted_and_its_epoch_fenced() -> None:
     driver = Driver(ev.Memory({}, (survivor(),)))
     [record] = driver.core.records()
     assert (record["state"], record["adopted"], record["pid"]) == ("running", True, 7)
@@ -294,7 +294,7 @@ def test_a_running_survivor_is_adopted_and_its_epoch_fenced() -> None:
     assert driver.core.floor("default/web.0") == 5
 
 
-def test_a_survivor_without_status_is_lost_and_its_rest_killed() -> None:
+def test_recovered_attempt_without_status_is_lost_and_its_processes_killed() -> None:
     driver = Driver(ev.Memory({}, (survivor(status=ev.Status(None, None, "unseen")),)))
     assert of(driver.effects, ev.Kill)
     driver.step(ev.GroupEmpty(spec().card.key))
@@ -307,14 +307,14 @@ def test_a_survivor_without_status_is_lost_and_its_rest_killed() -> None:
     }
 
 
-def test_a_survivor_whose_exit_is_recorded_keeps_it_and_loses_its_cgroup() -> None:
+def test_recovered_attempt_keeps_its_journaled_exit_and_releases_its_cgroup() -> None:
     driver = Driver(ev.Memory({}, (survivor(status=ev.Status(3, None), reason="exited", recorded=True),)))
     assert driver.core.records()[0]["exit"]["code"] == 3
     assert of(driver.effects, ev.Release)
     assert not of(driver.effects, ev.Journal)
 
 
-def test_an_unfinished_stop_goes_on() -> None:
+def test_unfinished_stop_is_resumed() -> None:
     driver = Driver(ev.Memory({}, (survivor(stopped_for="stopped"),)))
     assert of(driver.effects, ev.Terminate)
     assert driver.core.next_deadline_ns() == 1000 * MS

@@ -1,4 +1,4 @@
-"""What the sandboxer does about the node's lease: the deadline it holds, and starts under it."""
+"""Lease enforcement in the sandboxer's state machine."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def running(driver: Driver, **more: Any) -> Card:
     return card
 
 
-def test_without_a_lease_a_stop_workload_does_not_start_and_may_be_asked_for_again() -> None:
+def test_stop_workload_without_a_lease_is_rejected_as_retryable() -> None:
     driver = Driver()
     effects = driver.step(ev.StartAsked(CALLER, strict(), 1))
     [refused] = of(effects, ev.Refuse)
@@ -77,7 +77,7 @@ def test_at_the_deadline_stop_workloads_get_sigterm_and_at_the_end_of_their_grac
     assert (ended["reason"], ended["signal"], ended["status_known"]) == ("lease", 15, True)
 
 
-def test_a_fencer_that_wakes_late_still_kills_by_the_deadline_and_grace() -> None:
+def test_late_timer_still_kills_at_deadline_plus_grace() -> None:
     driver = Driver()
     renew(driver, 1000)
     card = running(driver, grace_ms=400)
@@ -89,7 +89,7 @@ def test_a_fencer_that_wakes_late_still_kills_by_the_deadline_and_grace() -> Non
     assert of(late.step(ev.Tick(), after_ms=1500), ev.Kill) == [ev.Kill(card.key)]
 
 
-def test_renewals_move_the_deadline_and_never_back() -> None:
+def test_renewals_only_extend_the_deadline() -> None:
     driver = Driver()
     renew(driver, 1000)
     running(driver)
@@ -100,7 +100,7 @@ def test_renewals_move_the_deadline_and_never_back() -> None:
     assert of(driver.step(ev.Tick(), after_ms=1), ev.Terminate)
 
 
-def test_a_renewal_that_comes_after_the_deadline_does_not_save_what_was_to_end() -> None:
+def test_late_renewal_does_not_save_expired_workloads() -> None:
     driver = Driver()
     renew(driver, 1000)
     card = running(driver)
@@ -124,14 +124,14 @@ def test_expiry_cancels_a_start_that_waits_for_its_journal_and_the_epoch_stays_f
     assert record["state"] == "exited"
 
 
-def test_a_journal_that_answers_after_the_deadline_spawns_nothing_even_before_the_timer() -> None:
+def test_intent_durable_after_the_deadline_spawns_nothing() -> None:
     driver = Driver(durable=False)
     renew(driver, 1000)
     [intent] = of(driver.step(ev.StartAsked(CALLER, strict(), 1)), ev.Journal)
     assert not of(driver.step(ev.Journaled(intent.sequence), after_ms=1000), ev.Spawn)
 
 
-def test_a_start_that_is_barred_at_its_exec_ends_for_want_of_a_lease_and_is_no_failure() -> None:
+def test_start_fenced_just_before_exec_exits_with_reason_lease() -> None:
     driver = Driver()
     renew(driver, 1000)
     card: Card = strict().card
@@ -142,7 +142,7 @@ def test_a_start_that_is_barred_at_its_exec_ends_for_want_of_a_lease_and_is_no_f
     assert announced.record["exit"]["reason"] == "lease"
 
 
-def test_what_was_told_to_stop_before_the_deadline_is_stopped_not_fenced_but_by_the_deadlines_grace() -> None:
+def test_stop_before_expiry_keeps_its_reason_but_is_killed_by_the_lease_deadline() -> None:
     driver = Driver()
     renew(driver, 1000)
     card = running(driver, grace_ms=200)
@@ -152,7 +152,7 @@ def test_what_was_told_to_stop_before_the_deadline_is_stopped_not_fenced_but_by_
     assert driver.end(card, SIGNALLED)["reason"] == "stopped"
 
 
-def test_a_lease_that_ran_out_asks_for_no_more_ticks() -> None:
+def test_expired_lease_needs_no_more_ticks() -> None:
     driver = Driver()
     renew(driver, 1000)
     driver.step(ev.Tick(), after_ms=1000)
@@ -160,7 +160,7 @@ def test_a_lease_that_ran_out_asks_for_no_more_ticks() -> None:
 
 
 @pytest.mark.parametrize(("kept_ms", "state"), [(500, "stopping"), (2000, "running")])
-def test_a_new_sandboxer_ends_what_it_finds_by_the_deadline_that_was_kept(kept_ms: int, state: str) -> None:
+def test_new_sandboxer_enforces_the_saved_deadline(kept_ms: int, state: str) -> None:
     survivor = ev.Survivor(strict().card, 100, 0, None, 0)
     driver = Driver(ev.Memory({}, (survivor,), Lease(kept_ms * MS, 1)))
     assert driver.core.records()[0]["state"] == "running"

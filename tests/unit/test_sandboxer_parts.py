@@ -1,4 +1,4 @@
-"""The sandboxer's pure parts: specifications, messages, journal lines, mounts, the init image, memory of the dead."""
+"""Small sandboxer components: spec parsing, protocol, journal format, mounts, the init binary and adoption."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SPEC: dict[str, Any] = {
     "cpu_booked_millicores": 50,
     "memory_booked_bytes": 1 << 19,
     "grace_ms": 1000,
-    "run_ms_max": 60_000,
+    "active_deadline_ms": 60_000,
     "on_disconnect": "keep",
     "network": "bridge",
     "ports": [[8080, 80]],
@@ -73,8 +73,8 @@ def test_every_field_of_the_protocol_is_a_field_of_a_specification() -> None:
         ("memory_bytes", -1),
         ("memory_bytes", 1.5),
         ("grace_ms", -1),
-        ("run_ms_max", -1),
-        ("run_ms_max", None),
+        ("active_deadline_ms", -1),
+        ("active_deadline_ms", None),
         ("on_disconnect", "maybe"),
     ],
 )
@@ -89,7 +89,7 @@ def test_a_specification_is_an_object(value: object) -> None:
         parse(value)
 
 
-def test_the_digest_covers_every_field_and_no_order() -> None:
+def test_digest_covers_every_field_and_ignores_their_order() -> None:
     digest = parse(SPEC).card.digest
     assert parse(dict(reversed(SPEC.items()))).card.digest == digest
     for field, value in {"epoch": 6, "command": ["sleep", "8"], "env": {}, "pids": 5, "grace_ms": 999}.items():
@@ -147,7 +147,7 @@ RECORDS = st.lists(JSON, max_size=8)
 
 
 @given(records=RECORDS, cut=st.integers(1, 30))
-def test_a_torn_tail_costs_only_its_own_record(records: list[dict[str, Any]], cut: int) -> None:
+def test_torn_tail_loses_only_its_own_record(records: list[dict[str, Any]], cut: int) -> None:
     lines = [journal.line_of(record) for record in records]
     assert journal.parse(b"".join(lines)) == journal.Contents(records, 0)
     if lines:
@@ -157,7 +157,7 @@ def test_a_torn_tail_costs_only_its_own_record(records: list[dict[str, Any]], cu
 
 
 @given(records=st.lists(JSON, min_size=2, max_size=6), where=st.data())
-def test_damage_in_the_middle_costs_one_record_and_is_counted(records: list[dict[str, Any]], where: Any) -> None:
+def test_corruption_in_the_middle_loses_one_record_and_is_counted(records: list[dict[str, Any]], where: Any) -> None:
     lines = [journal.line_of(record) for record in records]
     victim = where.draw(st.integers(0, len(lines) - 2))
     at = where.draw(st.integers(0, len(lines[victim]) - 2))
@@ -180,7 +180,7 @@ MOUNTINFO = """\
 """
 
 
-def test_mounts_are_found_however_they_are_joined() -> None:
+def test_cgroup_mounts_are_found_with_co_mounted_controllers() -> None:
     mounts = detect.parse_mounts(MOUNTINFO)
     assert mounts.v2 == "/sys/fs/cgroup/unified"
     assert mounts.v1 == {
@@ -232,15 +232,15 @@ def test_the_init_image_waits_until_it_is_killed() -> None:
     ("said", "means"),
     [(b".", ""), (b"", None), (b'.{"why":"executing: no"}', "executing: no"), (b'{"why":"joining"}', "joining")],
 )
-def test_what_a_child_reports_before_exec(said: bytes, means: str | None) -> None:
+def test_exec_report_is_parsed(said: bytes, means: str | None) -> None:
     assert process.read_report(said) == means
 
 
 def test_a_truncated_report_is_still_a_failure() -> None:
-    assert process.read_report(b'.{"why":"exec') == "it failed before its program ran"
+    assert process.read_report(b'.{"why":"exec') == "it failed before exec"
 
 
-def test_output_is_punched_from_its_beginning_and_read_by_lasting_offsets(tmp_path: Path) -> None:
+def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> None:
     outputs = Outputs(str(tmp_path), 64 << 10)
     first, second = outputs.open("x@1")
     path = str(tmp_path / "x@1" / "stdout")
@@ -301,7 +301,7 @@ def close(recall: adoption.Recall) -> None:
                 os.close(fd)
 
 
-def test_a_process_that_is_what_was_recorded_is_adopted(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
+def test_process_matching_its_record_is_adopted(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
     put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid), "t": 9})
     recall = adoption.recall(groups, intent(), BOOT)
     [survivor] = recall.memory.survivors
@@ -310,7 +310,7 @@ def test_a_process_that_is_what_was_recorded_is_adopted(groups: Fake, sleeper: s
     close(recall)
 
 
-def test_a_process_with_another_start_time_is_a_stranger(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
+def test_process_with_another_start_time_is_not_adopted(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
     put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid) - 1, "t": 9})
     recall = adoption.recall(groups, intent(), BOOT)
     [survivor] = recall.memory.survivors
@@ -328,7 +328,7 @@ def test_a_process_with_another_start_time_is_a_stranger(groups: Fake, sleeper: 
         (intent("another-boot"), "", adoption.REBOOTED),
     ],
 )
-def test_what_is_concluded_without_a_cgroup(
+def test_recovery_of_attempts_without_a_cgroup(
     groups: Fake, records: list[journal.Record], reason: str, detail: str
 ) -> None:
     recall = adoption.recall(groups, records, BOOT)
@@ -338,7 +338,7 @@ def test_what_is_concluded_without_a_cgroup(
     assert recall.memory.floors == {"default/web.0": 5}
 
 
-def test_what_ran_is_never_taken_for_something_that_did_not_however_often_sandboxers_die(groups: Fake) -> None:
+def test_started_attempt_is_never_recovered_as_unstarted_across_restarts(groups: Fake) -> None:
     records = [*intent(), {"k": "started", "a": "default/web.0", "e": 5, "p": 9}]
     for _ in range(3):
         recall = adoption.recall(groups, records, BOOT)
@@ -348,7 +348,7 @@ def test_what_ran_is_never_taken_for_something_that_did_not_however_often_sandbo
         records = recall.records
 
 
-def test_a_group_of_another_boot_or_without_identity_is_nobodys(groups: Fake) -> None:
+def test_cgroup_from_another_boot_or_without_identity_is_an_orphan(groups: Fake) -> None:
     put(groups, {"pid": 1, "ticks": 1}, boot="another-boot")
     groups.create("x@1", Limits(0, 0, 0), b"{}")
     recall = adoption.recall(groups, [], BOOT)

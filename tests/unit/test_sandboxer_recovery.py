@@ -1,4 +1,4 @@
-"""The rules by which a new sandboxer judges what it finds, one at a time."""
+"""The rules that a restarted sandboxer applies to processes, exit statuses and the journal."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ZOMBIE = replace(STAT, state="Z", wait_status=3 << 8)
         (replace(ZOMBIE, name=WAITING_NAME), 700, False, Verdict.WAITS),
     ],
 )
-def test_a_number_is_a_process_only_with_its_start_time_and_its_group(stat, ticks, in_group, verdict) -> None:
+def test_pid_matches_only_with_its_start_time_and_cgroup(stat, ticks, in_group, verdict) -> None:
     assert judged(stat, ticks, lambda: in_group) is verdict
 
 
@@ -72,11 +72,11 @@ class Told:
         (Told(None, None), None),
     ],
 )
-def test_a_strangers_status_is_the_kernels_word_or_its_own_zombies(kernel: Any, status) -> None:
+def test_adopted_exit_status_comes_from_the_pidfd_or_the_zombie(kernel: Any, status) -> None:
     assert exit_status.of_stranger(kernel, 40, 3) == status
 
 
-def test_no_status_is_never_a_code() -> None:
+def test_missing_wait_status_is_never_decoded_as_an_exit_code() -> None:
     assert not exit_status.decoded(None).known
     assert (exit_status.decoded(3 << 8).code, exit_status.decoded(9).signal) == (3, 9)
     assert exit_status.decoded(0).code == 0
@@ -92,11 +92,11 @@ def test_no_status_is_never_a_code() -> None:
         ("keep", 0, 100, True),
     ],
 )
-def test_what_may_run_now(on_disconnect, registration, now_ns, may) -> None:
+def test_may_run_checks_the_lease(on_disconnect, registration, now_ns, may) -> None:
     assert fence.may_run(Lease(100, 4), on_disconnect, registration, now_ns) is may
 
 
-def test_every_cut_of_a_journal_keeps_whole_records_and_goes_on_behind_them() -> None:
+def test_journal_truncated_anywhere_keeps_whole_records_and_accepts_appends() -> None:
     records = [{"k": "fence", "a": f"default/w.{number}", "e": number} for number in range(3)]
     lines = [line_of(record) for record in records]
     data = b"".join(lines)
@@ -116,7 +116,7 @@ def test_every_cut_of_a_journal_keeps_whole_records_and_goes_on_behind_them() ->
         max_size=12,
     )
 )
-def test_what_was_fenced_stays_so_over_any_number_of_restarts(deeds: list[tuple[bool, str, int] | None]) -> None:
+def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int] | None]) -> None:
     """`deeds` are starts and stops of epochs; None: all processes die, and the next sandboxer compacts the journal."""
     nothing_runs: Any = SimpleNamespace(names=list)
     node, compacted = Driver(), list[Record]()

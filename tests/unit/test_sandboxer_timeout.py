@@ -1,4 +1,4 @@
-"""What the sandboxer does about an attempt that may run only for so long."""
+"""Enforcement of an attempt's active deadline by the sandboxer."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support.sandboxer_driver import CALLER, MS, Driver, of, spec
 
 SIGNALLED = ev.Status(None, 15)
 WORDS = "ran longer than its activeDeadlineSeconds of 5"
-BOUND: dict[str, Any] = {"run_ms_max": 5000, "grace_ms": 400}
+BOUND: dict[str, Any] = {"active_deadline_ms": 5000, "grace_ms": 400}
 CARD = spec(**BOUND).card
 
 
-def test_after_its_time_it_gets_sigterm_after_its_grace_sigkill_and_the_reason_is_told() -> None:
+def test_deadline_sends_sigterm_then_sigkill_and_reports_timeout() -> None:
     driver = Driver()
     driver.now_ms = 100
     card = driver.running(**BOUND)
@@ -29,14 +29,14 @@ def test_after_its_time_it_gets_sigterm_after_its_grace_sigkill_and_the_reason_i
     assert not of(driver.step(ev.Tick(), after_ms=4999), ev.Terminate)
     effects = driver.step(ev.Tick(), after_ms=1)
     assert of(effects, ev.Terminate) == [ev.Terminate(card.key)]
-    assert [told.run_ms_max for told in of(effects, ev.TimedOut)] == [5000]
+    assert [told.active_deadline_ms for told in of(effects, ev.TimedOut)] == [5000]
     assert driver.core.next_deadline_ns() == 5500 * MS
     assert of(driver.step(ev.Tick(), after_ms=400), ev.Kill)
     ended = driver.end(card, ev.Status(None, 9))
     assert ended == {"code": None, "signal": 9, "reason": "timeout", "status_known": True, "detail": WORDS}
 
 
-def test_an_end_in_time_is_its_own_and_one_that_was_timed_out_is_no_success() -> None:
+def test_exit_before_the_deadline_is_normal_and_exit_after_it_is_a_timeout() -> None:
     driver = Driver()
     assert driver.end(driver.running(**BOUND), ev.Status(0, None))["reason"] == "exited"
     assert driver.core.next_deadline_ns() is None
@@ -46,7 +46,7 @@ def test_an_end_in_time_is_its_own_and_one_that_was_timed_out_is_no_success() ->
     assert (ended["reason"], ended["code"]) == ("timeout", 0)
 
 
-def test_what_is_stopped_already_keeps_its_reason_and_its_grace() -> None:
+def test_already_stopping_attempt_keeps_its_reason_and_grace() -> None:
     driver = Driver()
     card = driver.running(**BOUND)
     driver.step(ev.StopAsked(CALLER, card.allocation, card.epoch, 60_000), after_ms=4000)
@@ -55,7 +55,7 @@ def test_what_is_stopped_already_keeps_its_reason_and_its_grace() -> None:
     assert driver.end(card, SIGNALLED)["reason"] == "stopped"
 
 
-def test_what_is_stopped_after_its_time_was_timed_out() -> None:
+def test_stop_after_the_deadline_keeps_reason_timeout() -> None:
     driver = Driver()
     card = driver.running(**BOUND)
     driver.step(ev.Tick(), after_ms=5000)
@@ -73,7 +73,7 @@ def test_the_next_sandboxer_counts_from_the_same_start(began_ms: int, state: str
 
 
 @pytest.mark.parametrize("status", [None, ev.Status(None, None, "unseen")], ids=["runs", "ended"])
-def test_a_timeout_that_its_sandboxer_did_not_live_to_finish_stays_one(status: ev.Status | None) -> None:
+def test_timeout_in_progress_survives_a_sandboxer_restart(status: ev.Status | None) -> None:
     driver = Driver(ev.Memory({}, (ev.Survivor(CARD, 100, 0, status, 0, stopped_for="timeout"),)))
     if status is None:
         assert of(driver.effects, ev.Terminate)
@@ -84,7 +84,7 @@ def test_a_timeout_that_its_sandboxer_did_not_live_to_finish_stays_one(status: e
     assert WORDS in record["exit"]["detail"]
 
 
-def test_bound_reason_and_words_survive_every_next_sandboxer(tmp_path: Path) -> None:
+def test_deadline_reason_and_detail_survive_restarts(tmp_path: Path) -> None:
     groups = Fake(str(tmp_path / "groups"))
     groups.prepare()
     identity = adoption.identity_bytes(CARD, "boot", {"pid": 1 << 22, "ticks": 700})

@@ -1,4 +1,4 @@
-"""Which users workloads are outside: ranges, claims between nodes of a machine, numbers of one node."""
+"""UID ranges, block claims between nodes on one machine, and UID allocation."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def test_nodes_of_one_machine_never_have_the_same_block(tmp_path: Path) -> None:
     directory = str(tmp_path / "a/claims")
     claimed = [claim(only(3), f"node {number}", directory) for number in range(3)]
     assert sorted(item.first for item in claimed) == [FIRST, FIRST + BLOCK, FIRST + 2 * BLOCK]
-    with pytest.raises(NoUsers, match="other nodes of this machine"):
+    with pytest.raises(NoUsers, match="other nodes on this machine"):
         claim(only(3), "node 3", directory)
     claimed[1].close()
     assert claim(only(3), "node 3", directory).first == claimed[1].first
 
 
-def test_a_block_stays_its_nodes_while_an_init_holds_the_claim(tmp_path: Path) -> None:
+def test_block_stays_claimed_while_an_init_holds_the_lock(tmp_path: Path) -> None:
     directory = str(tmp_path / "claims")
     first = claim(only(2), "node", directory)
     of_an_init = os.dup(first.lock)  # what a forked init has
@@ -73,9 +73,7 @@ def test_a_block_stays_its_nodes_while_an_init_holds_the_claim(tmp_path: Path) -
     assert claim(block, "third", directory).first == first.first
 
 
-def test_a_claim_that_was_given_back_meanwhile_is_not_mistaken_for_one_held(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrently_released_claim_is_not_treated_as_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     directory = str(tmp_path / "claims")
     before = claim(only(1), "before", directory)
     really = users.fcntl.flock
@@ -95,7 +93,7 @@ def test_a_claim_that_was_given_back_meanwhile_is_not_mistaken_for_one_held(
     assert os.stat(f"{directory}/{FIRST // BLOCK}").st_ino == os.fstat(mine.lock).st_ino
 
 
-def test_a_number_is_not_given_again_while_its_workload_is_kept(tmp_path: Path) -> None:
+def test_uid_is_not_reused_while_its_attempt_is_retained(tmp_path: Path) -> None:
     node = Users(FIRST, -1, str(tmp_path / "none"))
     node.adopt("kept", FIRST + 7)
     given = [node.take(f"w{number}") for number in range(BLOCK - 1)]
@@ -107,7 +105,7 @@ def test_a_number_is_not_given_again_while_its_workload_is_kept(tmp_path: Path) 
     assert node.take("next") == FIRST + 7
 
 
-def test_an_ended_attempts_user_is_taken_until_its_output_is_discarded(tmp_path: Path) -> None:
+def test_exited_attempt_keeps_its_uid_until_its_output_is_discarded(tmp_path: Path) -> None:
     me = os.getuid() or FIRST + 7
     outputs = Outputs(str(tmp_path / "allocations"), 1 << 20)
     for fd in outputs.open("old@1", me if os.getuid() == 0 else 0):
@@ -121,7 +119,7 @@ def test_an_ended_attempts_user_is_taken_until_its_output_is_discarded(tmp_path:
     assert node.take("next") == me
 
 
-def test_numbers_go_round_the_block_before_one_is_used_again(tmp_path: Path) -> None:
+def test_uids_are_allocated_round_robin(tmp_path: Path) -> None:
     node = Users(FIRST, -1, str(tmp_path / "none"))
     given = []
     for _ in range(BLOCK):

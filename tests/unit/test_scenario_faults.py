@@ -1,4 +1,4 @@
-"""Faults of a scenario that overlap."""
+"""Overlapping faults, and faults left behind by an interrupted scenario."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Processes:
 
 
 @pytest.mark.parametrize(("fault", "ends"), [("kill", "start"), ("pause", "resume")])
-def test_a_process_stays_away_until_the_last_fault_on_it_ends(fault: Any, ends: str) -> None:
+def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str) -> None:
     processes = Processes()
 
     async def roles() -> Roles:
@@ -65,7 +65,7 @@ def test_a_process_stays_away_until_the_last_fault_on_it_ends(fault: Any, ends: 
     assert processes.asked == [f"{ends} n1", f"{ends} n2"]
 
 
-def test_what_a_killed_run_left_broken_ends_in_the_trace_when_it_is_healed(tmp_path: Path) -> None:
+def test_manual_heal_closes_open_faults_in_the_trace(tmp_path: Path) -> None:
     made = good_run()
     made.emit("client", "fault", id="r-f1:a1", kind="pause", target="a1", args={}, by={"rule": "SIGSTOP"})
     made.trace(tmp_path)

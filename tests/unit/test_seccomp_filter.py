@@ -1,4 +1,4 @@
-"""The filter's program, run by a small interpreter of its instructions, against the table it was made of."""
+"""Run the seccomp filter in a small BPF interpreter and compare it with the allowlist."""
 
 from __future__ import annotations
 
@@ -52,18 +52,18 @@ def test_exactly_the_listed_numbers_are_allowed(machine: str) -> None:
 
 
 @MACHINES
-def test_newer_numbers_and_calls_whose_flags_are_out_of_sight_do_not_exist(machine: str) -> None:
+def test_newer_and_uninspectable_syscalls_return_enosys(machine: str) -> None:
     for number in (syscalls.NEWEST + 1, 600, 0x3FFF_FFFF, *syscalls.numbers(syscalls.ABSENT, machine).values()):
         assert verdict(machine, number) == ERRNO | errno.ENOSYS
 
 
 @MACHINES
-def test_calls_of_another_machine_kill(machine: str) -> None:
+def test_foreign_architecture_is_killed(machine: str) -> None:
     for arch in (0x4000_0003, 0x4000_0028, *(ARCH[other] for other in ARCH if other != machine)):
         assert verdict(machine, 0, arch=arch) == KILL
 
 
-def test_the_second_numbering_of_x86_64_does_not_exist() -> None:
+def test_x32_syscalls_return_enosys() -> None:
     assert verdict("x86_64", 0x4000_0000 | 1) == ERRNO | errno.ENOSYS
 
 
@@ -77,7 +77,7 @@ def test_clone_makes_processes_and_threads_but_no_namespaces(machine: str) -> No
 
 
 @MACHINES
-def test_sockets_are_of_four_families_and_terminals_are_not_typed_into(machine: str) -> None:
+def test_socket_families_are_limited_and_terminal_injection_is_denied(machine: str) -> None:
     column = syscalls.MACHINES.index(machine)
     allowed = [family for family in range(50) if verdict(machine, syscalls.CHECKED["socket"][column], family) == ALLOW]
     assert allowed == list(seccomp.SOCKET_FAMILIES)
@@ -87,7 +87,7 @@ def test_sockets_are_of_four_families_and_terminals_are_not_typed_into(machine: 
         assert verdict(machine, ioctl, 0, request) == ERRNO | errno.EPERM
 
 
-def test_the_list_is_short_and_names_nothing_that_reaches_beyond_a_workload() -> None:
+def test_allowlist_is_short_and_has_no_dangerous_syscalls() -> None:
     names = set(syscalls.allowed("x86_64")) | set(syscalls.CHECKED)
     assert len(names) < 300
     assert set(syscalls.allowed("aarch64")) <= set(syscalls.allowed("x86_64"))
@@ -96,5 +96,5 @@ def test_the_list_is_short_and_names_nothing_that_reaches_beyond_a_workload() ->
     assert not names & set(beyond.split())
 
 
-def test_an_unknown_machine_has_no_filter() -> None:
+def test_unknown_architecture_has_no_filter() -> None:
     assert seccomp.assemble("riscv64") is None

@@ -1,4 +1,4 @@
-"""One agent's wire: whoever takes nothing, or says nothing, loses its session in time."""
+"""An agent that stops reading or sending loses its session."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _wire(channel: StuckChannel) -> SessionWire:
     return SessionWire(channel, Tracer("n1", None, SystemClock(), incarnation="01"), "a1")
 
 
-def test_an_agent_that_takes_no_bytes_for_so_long_loses_its_session():
+def test_agent_that_stops_reading_loses_its_session():
     async def main() -> tuple[float, str]:
         channel, loop = StuckChannel(room=3), asyncio.get_running_loop()
         wire = _wire(channel)
@@ -53,7 +53,7 @@ def test_an_agent_that_takes_no_bytes_for_so_long_loses_its_session():
             await wire.send(StatusCommitted(number, 1))
             await asyncio.sleep(1)
         began_s = loop.time()
-        with pytest.raises(SessionLost, match="a1 takes no data"):
+        with pytest.raises(SessionLost, match="a1 is not accepting data"):
             await wire.send(StatusCommitted(3, 1))
         return loop.time() - began_s, channel.closed
 

@@ -1,4 +1,4 @@
-"""When arcs change owners: at most one move an arc in ten seconds, and nothing moves for nothing."""
+"""A shard moves at most once in ten seconds, and only when the set of live replicas changes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ def history(*steps: tuple[int, tuple[str, ...]]) -> tuple[Assigned, ...]:
     return tuple(Assigned(number + 1, time_ms, owners) for number, (time_ms, owners) in enumerate(steps))
 
 
-def test_the_first_owners_are_those_who_live() -> None:
+def test_first_owners_are_the_live_replicas() -> None:
     assert next_owners((), ["n3", "n1"], 5_000) == ("n1", "n3")
 
 
-def test_nothing_changes_while_the_same_replicas_live_or_none() -> None:
+def test_owners_stay_when_live_set_is_unchanged_or_empty() -> None:
     assert next_owners(history((0, ALL)), ["n3", "n2", "n1"], 99_000) is None
     assert next_owners(history((0, ALL)), [], 99_000) is None
 
@@ -33,24 +33,24 @@ def test_a_replica_that_was_late_for_the_first_owners_joins_at_once() -> None:
     assert next_owners(history((0, ("n1", "n3"))), ALL, 500) == ALL
 
 
-def test_a_replica_that_comes_back_waits_until_its_arcs_may_move_again() -> None:
+def test_returning_replica_waits_until_its_shards_may_move_again() -> None:
     past = history((0, ALL), (50_000, ("n1", "n3")))
     assert next_owners(past, ALL, 50_000 + MOVE_PAUSE_MS - 1) is None
     assert next_owners(past, ALL, 50_000 + MOVE_PAUSE_MS) == ALL
 
 
-def test_a_second_death_waits_because_it_would_move_what_the_first_moved() -> None:
+def test_second_failure_waits_because_it_would_move_the_same_shards() -> None:
     past = history((0, ALL), (50_000, ("n1", "n3")))
     assert next_owners(past, ["n1"], 53_000) is None
     assert next_owners(past, ["n1"], 60_000) == ("n1",)
 
 
-def test_a_clock_set_back_does_not_hold_the_arcs() -> None:
+def test_clock_set_back_does_not_block_moves() -> None:
     past = history((0, ALL), (50_000_000, ("n1", "n3")))
     assert next_owners(past, ALL, 1_000) == ALL
 
 
-def test_one_replica_joining_and_leaving_moves_the_same_arcs() -> None:
+def test_one_replica_joining_and_leaving_moves_the_same_shards() -> None:
     assert arcs_in_both((ALL, ("n1", "n3")), (("n1", "n3"), ALL))
     assert not arcs_in_both((ALL, ALL), (ALL, ("n1", "n3")))
     assert moved_share(ALL, ("n1", "n3")) == pytest.approx(ring_of(ALL).shares()["n2"])
@@ -58,7 +58,7 @@ def test_one_replica_joining_and_leaving_moves_the_same_arcs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_fails_and_returns_no_arc_moves_twice_in_ten_seconds(seed: int) -> None:
+def test_no_shard_moves_twice_in_ten_seconds_under_any_failures(seed: int) -> None:
     dice = random.Random(seed)
     names = ["n1", "n2", "n3", "n4", "n5"]
     keys = positions(f"key-{number}" for number in range(500))

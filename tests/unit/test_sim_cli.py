@@ -1,4 +1,4 @@
-"""`skerry sim`: its options, exit codes and the keys of its answer."""
+"""`skerry sim`: options, exit codes and JSON output."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def answer(capsys, *arguments):
     return code, json.loads(capsys.readouterr().out)
 
 
-def test_a_clean_campaign_exits_0_with_the_keys_of_the_contract(seeds, capsys):
+def test_clean_campaign_exits_0_with_the_documented_keys(seeds, capsys):
     code, found = answer(capsys, "--seeds", "5", "--from", "100")
     assert code == 0
     assert {"v", "seeds", "failures", "sometimes", "events", "virtual_s", "wall_s"} <= set(found)
@@ -64,7 +64,7 @@ def test_a_failing_seed_exits_1_and_names_seed_checker_and_repro(seeds, capsys):
     assert failure["repro"] == "skerry sim --seed 2"
 
 
-def test_what_could_not_be_decided_exits_6(seeds, capsys):
+def test_inconclusive_campaign_exits_6(seeds, capsys):
     seeds.unknown[1] = ("linearizable",)
     assert answer(capsys, "--seeds", "2")[0] == 6
 
@@ -87,7 +87,7 @@ def test_one_seed_with_some_of_its_faults(seeds, capsys):
         ("--seed", "1", "--out", "/proc/nowhere"),
     ],
 )
-def test_what_makes_no_sense_is_a_usage_error(seeds, capsys, wrong):
+def test_invalid_options_are_usage_errors(seeds, capsys, wrong):
     assert run(["sim", *wrong]) == 2
     assert seeds.ran == []
 
@@ -95,7 +95,7 @@ def test_what_makes_no_sense_is_a_usage_error(seeds, capsys, wrong):
 def test_a_trace_is_not_mixed_with_another_run(seeds, tmp_path, capsys):
     (tmp_path / "n1-aa.jsonl").write_text("{}")
     assert run(["sim", "--seed", "1", "--out", str(tmp_path)]) == 2
-    assert "holds a trace" in capsys.readouterr().err
+    assert "already contains a trace" in capsys.readouterr().err
     assert (seeds.ran, [each.name for each in tmp_path.iterdir()]) == ([], ["n1-aa.jsonl"])
 
 
@@ -116,13 +116,15 @@ def test_every_state_of_a_small_scope_is_visited(capsys):
     assert run(["sim", "exhaustive", "nonsense"]) == 2
 
 
-def test_a_violated_state_is_told_with_the_way_to_it(capsys, monkeypatch):
+def test_violation_is_reported_with_its_counterexample(capsys, monkeypatch):
     acknowledgement_before_the_write(monkeypatch)
     assert run(["sim", "exhaustive", "candidacy"]) == 1
-    assert "vote-persistence: its vote of term 2 leaves before it is on disk\n  timeout n1\n" in capsys.readouterr().out
+    assert (
+        "vote-persistence: its vote in term 2 is sent before it is on disk\n  timeout n1\n" in capsys.readouterr().out
+    )
 
 
-def test_a_break_that_nobody_knows_is_refused(capsys):
+def test_unknown_mutation_is_rejected(capsys):
     assert run(["sim", "--break", "nonsense", "--seed", "1"]) == 2
     assert "nonsense" in capsys.readouterr().err
     assert run(["sim", "breaks", "nonsense"]) == 2
@@ -132,7 +134,7 @@ def test_a_break_that_nobody_knows_is_refused(capsys):
 @pytest.mark.parametrize(
     ("failing", "code", "row"), [({}, 1, "not always caught"), ({1, 1_001}, 0, "| `capacity` | 2 | 2 |")]
 )
-def test_how_long_a_break_survives_is_measured_into_a_document(tmp_path, monkeypatch, capsys, failing, code, row):
+def test_mutation_score_is_written_to_a_document(tmp_path, monkeypatch, capsys, failing, code, row):
     document = tmp_path / "breaks.md"
     document.write_text("before\n<!-- begin sim breaks -->\nold\n<!-- end sim breaks -->\nafter\n")
     monkeypatch.setattr(catching, "SEEDS_MAX", 3)
@@ -164,6 +166,6 @@ def test_a_second_run_does_not_outlive_the_first():
     assert second._process.returncode == -signal.SIGKILL
 
 
-def test_a_second_run_that_says_nothing_is_an_error():
+def test_second_run_without_output_is_an_error():
     with SecondRun([1], ["--transport", "pigeon"]) as second, pytest.raises(SecondRunFailed):
         second.digests([1])

@@ -32,7 +32,7 @@ def clock(**options: int) -> tuple[FrozenLoop, SimClock]:
 
 
 @given(ppm=st.integers(-400_000, 400_000), spent=st.integers(0, 10**12), delay=st.integers(0, 10**12))
-def test_a_true_delay_is_never_too_short_and_at_most_a_moment_too_long(ppm: int, spent: int, delay: int) -> None:
+def test_true_delay_is_rounded_up_minimally(ppm: int, spent: int, delay: int) -> None:
     loop, subject = clock(rate_ppm=ppm, boot_ns=7)
     loop.now = spent
     before = subject.now_ns()
@@ -50,14 +50,14 @@ def test_a_change_of_rate_makes_no_reading_jump(changes: list[tuple[int, int]]) 
         assert (subject.now_ns(), subject.wall_ns()) == before
 
 
-def test_a_fast_clock_gains_on_true_time_and_both_its_readings_do() -> None:
+def test_drift_affects_monotonic_and_wall_clocks() -> None:
     loop, subject = clock(rate_ppm=100_000, wall_offset_ns=5 * SECOND)
     loop.now = 10 * SECOND
     assert subject.now_ns() == 11 * SECOND
     assert subject.wall_ns() == EPOCH_NS + 5 * SECOND + 11 * SECOND
 
 
-def test_a_step_moves_wall_time_alone_and_a_reboot_the_other_alone() -> None:
+def test_step_changes_only_wall_time_and_reboot_only_boot_time() -> None:
     loop, subject = clock(boot_ns=100)
     loop.now = SECOND
     subject.step_wall(-3 * SECOND)
@@ -99,7 +99,7 @@ def test_timers_follow_the_clock_of_the_machine_they_are_set_on() -> None:
     start=st.integers(0, 10**14),
     delay_s=st.floats(0, 1e5, allow_nan=False),
 )
-def test_a_timer_never_fires_before_its_moment_as_its_own_clock_shows_it(ppm: int, start: int, delay_s: float) -> None:
+def test_timer_never_fires_early_on_its_own_clock(ppm: int, start: int, delay_s: float) -> None:
     with World(1) as world:
         world.loop.now = start
         host = world.host("a", rate_ppm=ppm)
@@ -120,7 +120,7 @@ async def _wait(future: asyncio.Future[object]) -> object:
     return await future
 
 
-def test_the_standard_library_sees_the_asking_machines_time_and_the_seeds_chance() -> None:
+def test_standard_library_uses_the_machines_clock_and_seeded_randomness() -> None:
     async def main(host: ProcessHost) -> tuple[object, ...]:
         assert time.time_ns() == host.clock.wall_ns()
         assert time.monotonic_ns() == time.clock_gettime_ns(time.CLOCK_BOOTTIME) == host.clock.now_ns()
@@ -134,7 +134,7 @@ def test_the_standard_library_sees_the_asking_machines_time_and_the_seeds_chance
             one = world.host("one", wall_offset_ns=3 * SECOND).spawn("main", main)
             other = world.host("other", wall_offset_ns=-3 * SECOND).spawn("main", main)
             world.run_for(1)
-            assert one.exited.result()[-1] != other.exited.result()[-1], "every life has its own dice"
+            assert one.exited.result()[-1] != other.exited.result()[-1], "every life has its own RNG"
             return (*one.exited.result(), *other.exited.result())
 
     assert drawn(1) == drawn(1)

@@ -1,4 +1,4 @@
-"""The order of what is ready: what each policy may and may not reorder."""
+"""Scheduling policies of the simulated event loop, and what each may reorder."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_nothing_is_lost_and_plain_callbacks_keep_their_order(
     assert plain == sorted(plain)
 
 
-def test_random_gives_everyone_who_waits_the_same_chance() -> None:
+def test_random_policy_picks_ready_tasks_uniformly() -> None:
     first: Counter[int] = Counter()
     choose = chooser("random", Random(1))
     for _ in range(6000):
@@ -94,7 +94,7 @@ def test_fifo_is_asyncios_order_and_the_others_find_all_orders() -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_a_task_that_waits_actively_does_not_starve_whom_it_waits_for(policy: Policy) -> None:
+def test_busy_waiting_task_does_not_starve_others(policy: Policy) -> None:
     async def main() -> None:
         done: list[int] = []
 
@@ -117,7 +117,7 @@ def test_a_task_that_waits_actively_does_not_starve_whom_it_waits_for(policy: Po
             world.run(main())
 
 
-def test_steps_without_end_at_one_moment_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_livelock_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chaos.sim.loop.LIVELOCK_STEPS", 1000)
 
     async def spins_here() -> None:
@@ -139,7 +139,7 @@ def test_pct_puts_the_task_that_would_run_next_behind_all_others_at_its_change_p
     assert order_of_four([1]) == [*others, first]
 
 
-def test_pct_lets_the_oldest_go_first_once_in_a_while() -> None:
+def test_pct_periodically_runs_the_oldest_handle() -> None:
     order = PctOrder(Random(1))
     urgent, patient = handle(0, 0), handle(1, 1)
     order._priorities, order._changes = {0: 0.1, 1: 0.9}, []

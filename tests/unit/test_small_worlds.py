@@ -1,13 +1,10 @@
-"""What a draft places on a few nodes, beside the best that any arrangement could.
-
-The optimum is found by trying everything: each allocation on each node, or nowhere.
-"""
+"""Compare plans for small clusters with the optimum found by exhaustive search."""
 
 from __future__ import annotations
 
 from random import Random
 
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.engine.second_look import WAITED_MS
 from tests.support.scheduler_world import GIB, World, job
 
@@ -64,7 +61,7 @@ def gap(dice: Random) -> float:
     return 1 - placed / best if best else 0.0
 
 
-def test_a_draft_places_nearly_what_the_best_arrangement_would() -> None:
+def test_plan_places_nearly_as_much_as_the_optimum() -> None:
     dice = Random(20)
     gaps = sorted(gap(dice) for _ in range(WORLDS))
     assert gaps[0] >= 0
@@ -72,7 +69,7 @@ def test_a_draft_places_nearly_what_the_best_arrangement_would() -> None:
     assert gaps[WORLDS * 95 // 100] <= 0.05
 
 
-def test_small_work_passes_large_work_only_while_that_is_new() -> None:
+def test_small_jobs_overtake_a_large_job_only_while_it_is_new() -> None:
     world = World("a1", cpu=4000)
     world.submit(job("large", cpu_millicores=4000))
     for name in ("b", "c"):
@@ -85,7 +82,7 @@ def test_small_work_passes_large_work_only_while_that_is_new() -> None:
     assert sorted(later.blocked) == ["default/b", "default/c"]
 
 
-def test_more_important_work_is_not_given_up_for_more_of_the_others() -> None:
+def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
     world = World("a1", cpu=4000)
     world.submit(job("large", cpu_millicores=4000, priority=5))
     for name in ("b", "c"):

@@ -1,4 +1,4 @@
-"""The accepting end of a WebSocket: what it writes itself is what aiohttp would write, and it knows when not to."""
+"""The server end of a WebSocket: directly written frames match aiohttp's, and back-pressure is respected."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_large_message_is_left_to_aiohttp() -> None:
     assert not uvloop.run(main())
 
 
-def test_who_reads_nothing_is_sent_nothing_more_until_it_reads() -> None:
+def test_try_send_fails_until_the_peer_reads() -> None:
     async def main() -> None:
         piece, sent = bytes(60_000), 0
         async with opened() as (channel, reader):
@@ -86,7 +86,7 @@ def test_who_reads_nothing_is_sent_nothing_more_until_it_reads() -> None:
     uvloop.run(main())
 
 
-def test_after_its_end_nothing_is_sent() -> None:
+def test_nothing_is_sent_after_close() -> None:
     async def main() -> None:
         async with opened() as (channel, reader):
             closing = asyncio.ensure_future(channel.close("enough"))
@@ -100,7 +100,7 @@ def test_after_its_end_nothing_is_sent() -> None:
     uvloop.run(main())
 
 
-def test_a_connection_that_was_cut_takes_nothing() -> None:
+def test_nothing_is_sent_after_abort() -> None:
     async def main() -> bool:
         async with opened() as (channel, _):
             channel.cut()
@@ -109,7 +109,7 @@ def test_a_connection_that_was_cut_takes_nothing() -> None:
     assert not uvloop.run(main())
 
 
-async def test_others_have_their_turn_between_pings_and_each_gets_its_pong() -> None:
+async def test_ping_flood_does_not_starve_other_tasks() -> None:
     ping = aiohttp.WSMessage(aiohttp.WSMsgType.PING, b"there?", None)
     pong = aiohttp.WSMessage(aiohttp.WSMsgType.PONG, b"", None)
     data = aiohttp.WSMessage(aiohttp.WSMsgType.BINARY, b"data", None)

@@ -1,4 +1,4 @@
-"""Who is served while a state is not to be used, and what is told of it."""
+"""A replica with a diverged state stops serving and reports it."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class Bed:
             await asyncio.sleep(0)
 
 
-async def test_agents_are_sent_away_and_placing_pauses_until_the_state_is_replaced() -> None:
+async def test_agents_are_disconnected_and_scheduling_pauses_until_the_state_is_replaced() -> None:
     bed = Bed()
     running = asyncio.ensure_future(bed.guard.run())
     bed.guard.check()
@@ -78,7 +78,7 @@ async def test_agents_are_sent_away_and_placing_pauses_until_the_state_is_replac
     running.cancel()
 
 
-async def test_without_a_majority_reading_goes_on_and_agents_stay() -> None:
+async def test_split_cluster_keeps_serving_reads_and_agents() -> None:
     bed = Bed()
     running = asyncio.ensure_future(bed.guard.run())
     await bed.becomes(Standing.SPLIT)
@@ -88,7 +88,7 @@ async def test_without_a_majority_reading_goes_on_and_agents_stay() -> None:
     running.cancel()
 
 
-async def test_a_replica_that_starts_with_a_state_that_was_given_up_serves_nobody() -> None:
+async def test_replica_that_starts_diverged_serves_nothing() -> None:
     bed = Bed(Standing.DIVERGED)
     running = asyncio.ensure_future(bed.guard.run())
     await asyncio.sleep(0)
@@ -96,7 +96,7 @@ async def test_a_replica_that_starts_with_a_state_that_was_given_up_serves_nobod
     running.cancel()
 
 
-async def test_every_call_that_touches_the_state_is_refused_and_the_others_are_not() -> None:
+async def test_only_requests_that_use_the_state_are_rejected() -> None:
     def refuse() -> None:
         raise StateDiverged("no", hint="ask another")
 
@@ -133,10 +133,10 @@ def test_cluster_is_available_with_one_diverged_replica_but_not_when_split() -> 
     assert "no majority agrees" in found.why
 
 
-def test_a_replica_without_a_state_to_use_is_not_ready() -> None:
+def test_diverged_replica_is_not_ready() -> None:
     [row, _, _] = rows(Standing.OK, Standing.OK, Standing.OK)
     assert unready(row) == ""
-    assert "fetched anew" in unready(replace(row, standing=Standing.DIVERGED.value))
+    assert "restored from a snapshot" in unready(replace(row, standing=Standing.DIVERGED.value))
 
 
 class Seen:
@@ -147,7 +147,7 @@ class Seen:
         self.kinds.append(kind)
 
 
-async def test_what_is_applied_again_to_a_replaced_state_is_not_told_again() -> None:
+async def test_reapplied_entries_are_not_published_again() -> None:
     seen, state = Seen(), State()
     made = Machine(state, observer=seen, changelog=Changelog(), log=structlog.get_logger())
     fingerprint = Fingerprint(state)
@@ -166,7 +166,7 @@ async def test_what_is_applied_again_to_a_replaced_state_is_not_told_again() -> 
     assert made.changelog.after(0, 10)[:2] == (3, 1)
 
 
-async def test_the_digest_of_a_replaced_state_is_not_the_one_remembered_of_the_one_before() -> None:
+async def test_cached_digest_is_dropped_when_the_state_is_replaced() -> None:
     state, wrong = State(), State()
     fingerprint = Fingerprint(wrong)
     for each, name in ((state, "ready"), (wrong, "cordoned")):

@@ -1,4 +1,4 @@
-"""Garbage: what finished is forgotten in time, and nothing else ever is."""
+"""Garbage collection removes finished jobs in time, and nothing else."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_a_row_is_used_again_under_a_new_generation() -> None:
     assert generation[0] == 2
 
 
-def test_what_lives_waits_or_backs_off_is_never_collected() -> None:
+def test_live_pending_and_backing_off_jobs_are_never_collected() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("runs"))
     world.submit(job("waits", cpu_millicores=50_000, kind="batch"))
@@ -102,7 +102,7 @@ def test_beyond_the_bound_the_longest_finished_go_first_whatever_their_age() -> 
     assert collect(world, keep=0) == ("default/j2", "default/j3")
 
 
-def test_one_command_collects_only_so_many_but_at_least_one_job() -> None:
+def test_one_command_collects_a_bounded_amount_but_at_least_one_job() -> None:
     world = World("a1")
     for name in ("j1", "j2", "j3", "j4"):
         finished(world, name, replicas=4)
@@ -110,7 +110,7 @@ def test_one_command_collects_only_so_many_but_at_least_one_job() -> None:
     assert collect(world, keep=0, at_once=10) == ("default/j2", "default/j3")
 
 
-def test_a_job_that_is_submitted_again_is_garbage_no_more() -> None:
+def test_resubmitted_job_is_not_collected() -> None:
     world = World("a1")
     finished(world, "again")
     world.stop("again")
@@ -131,7 +131,7 @@ def test_a_lost_and_a_failed_job_count_as_finished_when_nothing_more_will_be_tri
     assert collect(world, before_ms=10**12) == ("default/lost", "default/failed")
 
 
-def test_a_service_of_nothing_is_wanted_and_stays() -> None:
+def test_service_with_zero_replicas_is_not_collected() -> None:
     world = World("a1")
     world.submit(job(replicas=0))
     assert collect(world, before_ms=10**12, keep=0) == ()

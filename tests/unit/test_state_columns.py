@@ -1,4 +1,4 @@
-"""Columns, their pages, and the queue of what waits."""
+"""Paged columns and the queue of pending allocations."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_frozen_pages_do_not_see_later_writes() -> None:
     assert frozen[1] is not column.freeze()[1]
 
 
-def test_what_nobody_writes_to_takes_no_memory() -> None:
+def test_unwritten_pages_use_no_memory() -> None:
     table = Table(["a", "b"])
     rows = [table.new_row() for _ in range(PAGE_ROWS + 1)]
     table.columns["a"][rows[0]] = 9
@@ -84,7 +84,7 @@ def test_an_allocation_in_back_off_is_ready_only_from_its_time_on() -> None:
     assert waiting.next_due_ms() is None
 
 
-def test_a_follower_that_never_asks_what_is_due_keeps_no_hoard() -> None:
+def test_follower_that_never_promotes_keeps_a_bounded_heap() -> None:
     waiting = Waiting()
     for round_number in range(10_000):
         waiting.add(0, round_number + 1)
@@ -113,7 +113,7 @@ def test_the_queue_agrees_with_a_plain_dictionary(steps: list[tuple[str, int, in
         assert waiting.next_due_ms() == (min(later) if later else None)
 
 
-def test_what_was_placed_of_a_large_job_is_not_passed_with_each_look() -> None:
+def test_iteration_does_not_scan_the_placed_ordinals_of_a_large_job() -> None:
     waiting = Waiting()
     waiting.add_range(0, 100_000)
     for ordinal in range(90_000):

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler import commands
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.evaluations import pending
 from scheduler.explain import explain
 from scheduler.model import NodeState
@@ -68,7 +68,7 @@ def replayed_free(world: World) -> tuple[int, ...]:
     return tuple(node["capacity"][key] - node["allocated"][key] for key in ("cpu_millicores", "memory_bytes", "pids"))
 
 
-def test_the_digest_moves_with_every_entry() -> None:
+def test_digest_changes_with_every_entry() -> None:
     world = busy()
     seen = [world.state.digest()]
     world.state.advance(world.state.index + 1, 1)
@@ -141,7 +141,7 @@ TAMPERINGS = {
     **{f"attempt {name}": _column(name) for name in State().books.attempts.table.columns},
     **{f"node {name}": _node_column(name) for name in State().books.nodes.table.columns},
     "job version": _job_row(version=9),
-    "job shape version": _job_row(shape_version=9),
+    "job shape version": _job_row(revision_start=9),
     "job submitted": _job_row(submitted_index=9),
     "job stopped": _job_row(stopped=True),
     "job requests": _job_row(requests=()),
@@ -159,7 +159,7 @@ TAMPERINGS = {
 
 
 @pytest.mark.parametrize("what", TAMPERINGS)
-def test_no_part_of_the_state_can_change_unseen(what: str) -> None:
+def test_every_replicated_field_affects_the_digest(what: str) -> None:
     world = busy()
     state, honest = replayed(world), replayed(world).digest()
     TAMPERINGS[what](state)
@@ -183,13 +183,13 @@ def test_an_entry_out_of_order_is_a_bug_and_stops_the_replica() -> None:
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1", "4242"])
-def test_the_digest_and_the_next_draft_do_not_depend_on_the_process(hash_seed: str) -> None:
+def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> None:
     """Iterating a set anywhere would show here: string hashes differ from process to process."""
     world = busy()
     log = ",".join(data.hex() for data in world.log)
     script = (
         "import sys\n"
-        "from scheduler.engine import draft\n"
+        "from scheduler.engine.drafts import draft\n"
         "from scheduler.state import State\n"
         "state = State()\n"
         "for index, line in enumerate(sys.stdin.read().split(','), start=1):\n"

@@ -1,4 +1,4 @@
-"""A job of any size is listed as of one moment, and its digest worked out, beside commands that are applied."""
+"""Listings and digests are consistent snapshots, even while commands are applied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from scheduler.state.listing import PART
 from tests.support.scheduler_world import BAD, World, job
 
 
-def test_a_listing_that_is_held_shows_the_moment_at_which_it_was() -> None:
+def test_frozen_listing_does_not_see_later_changes() -> None:
     world = World("a1", "a2", cpu=10**6, memory=1 << 44, pids=10**6)
     world.submit(job(replicas=2 * PART + 3))
     world.schedule(limit=2 * PART)
@@ -39,7 +39,7 @@ def test_an_empty_job_is_an_empty_list() -> None:
     assert world.state.listing("default/web").json() == b"[]"
 
 
-async def test_fingerprints_are_those_of_the_state_and_made_once_an_index() -> None:
+async def test_digest_matches_the_state_and_is_computed_once_per_index() -> None:
     world = World("a1")
     fingerprint = Fingerprint(world.state)
     world.submit(job(replicas=5))

@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 
 from scheduler import commands
-from scheduler.engine import draft
-from scheduler.engine.drafts import Drafter
+from scheduler.engine.drafts import Drafter, draft
 from scheduler.explain import explain, why_not_placed
 from scheduler.model import OUT_OF_SERVICE, Exit, Gpus, LabelSelector, Rules, SpreadConstraint, Taint, TaintEffect
 from scheduler.state import State
@@ -39,7 +38,7 @@ def other(node: str) -> str:
     return "a2" if node == "a1" else "a1"
 
 
-def test_what_is_on_a_lost_node_is_unknown_and_stays_booked_there() -> None:
+def test_attempts_on_a_lost_node_become_unknown_and_keep_their_capacity() -> None:
     made = world()
     node = node_of(made)
     booked = made.free(node)
@@ -92,7 +91,7 @@ def test_nothing_is_placed_on_a_lost_node() -> None:
     assert refusal.code == "node-lost"
 
 
-def test_a_stop_allocation_whose_policy_is_never_runs_again_only_as_something_else() -> None:
+def test_stop_allocation_with_restart_never_reruns_only_after_a_job_change() -> None:
     made = strict(kind="batch", restart_policy="Never")
     made.lose(node_of(made))
     assert made.schedule().placed == ()
@@ -101,7 +100,7 @@ def test_a_stop_allocation_whose_policy_is_never_runs_again_only_as_something_el
 
 
 @pytest.mark.parametrize("reboots", [False, True])
-def test_what_was_lost_with_its_node_did_not_fail(reboots: bool) -> None:
+def test_attempt_lost_with_its_node_is_not_a_failure(reboots: bool) -> None:
     made = strict(kind="batch", backoff_limit=1)
     node = node_of(made)
     made.lose(node)
@@ -137,7 +136,7 @@ def test_a_returned_nodes_running_attempt_is_adopted() -> None:
     assert made.shown(WEB)["epoch"] == epoch
 
 
-def test_a_returned_nodes_fenced_attempt_is_placed_anew() -> None:
+def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
     made = strict()
     node = node_of(made)
     made.lose(node)
@@ -197,7 +196,7 @@ def test_stopping_a_job_reaches_its_unknown_attempts_when_their_node_returns() -
     assert made.state.job_state("default/web") == "stopped"
 
 
-def test_a_stop_is_told_at_once_to_a_node_that_is_back_and_has_yet_to_say_what_runs() -> None:
+def test_stop_is_sent_at_once_to_a_returned_node_that_has_not_reported() -> None:
     made = world()
     node = node_of(made)
     made.lose(node)
@@ -228,7 +227,7 @@ def test_fewer_replicas_forget_an_unknown_attempt_only_after_it_ended() -> None:
     assert made.state.allocation(surplus) is None
 
 
-def test_an_attempt_lost_again_and_again_keeps_every_booking() -> None:
+def test_repeatedly_lost_allocation_keeps_capacity_on_every_node() -> None:
     made = World("a1", "a2", "a3", "a4", "a5", "a6", "a7", "a8")
     made.submit(job(on_disconnect="stop"))
     for _ in range(7):
@@ -318,7 +317,7 @@ def test_a_loss_survives_a_snapshot(spec: dict[str, str]) -> None:
         assert copy.node(node) == made.state.node(node)
 
 
-def test_a_stopped_job_does_not_wait_for_what_ended_with_its_lost_node() -> None:
+def test_stopped_job_does_not_wait_for_fenced_attempts() -> None:
     made = strict()
     made.lose(node_of(made))
     made.stop()
@@ -328,7 +327,7 @@ def test_a_stopped_job_does_not_wait_for_what_ended_with_its_lost_node() -> None
     assert said["reason"] == "the job was stopped"
 
 
-def test_a_stopped_job_waits_for_what_may_run_on_until_its_machine_is_said_to_be_off() -> None:
+def test_stopped_job_waits_for_unfenced_attempts_until_the_node_is_out_of_service() -> None:
     made = world()
     node = node_of(made)
     made.stop()
@@ -349,7 +348,7 @@ def test_only_a_lost_node_can_be_removed() -> None:
     assert made.state_of(WEB) == "running"
 
 
-def test_what_waits_for_a_removed_node_is_placed_elsewhere_and_nobody_knows_the_node_any_more() -> None:
+def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> None:
     made = world()
     node = node_of(made)
     made.lose(node)
@@ -369,7 +368,7 @@ def test_what_waits_for_a_removed_node_is_placed_elsewhere_and_nobody_knows_the_
     assert remove(made, node).code == "no-such-node"
 
 
-def test_only_a_cluster_that_has_removed_nodes_writes_what_older_programs_refuse() -> None:
+def test_removed_nodes_section_is_written_only_when_used() -> None:
     """They would forget that the node is gone, and differ from the others."""
     made = world()
     made.lose("a1")
@@ -381,7 +380,7 @@ def test_only_a_cluster_that_has_removed_nodes_writes_what_older_programs_refuse
     assert kinds[0] != kinds[1], "states of two kinds are not compared"
 
 
-def test_a_removed_node_that_comes_back_is_a_new_one_and_stops_what_it_had() -> None:
+def test_removed_node_returns_as_a_new_node_and_stops_its_old_workloads() -> None:
     made = world()
     node, epoch = node_of(made), made.shown(WEB)["epoch"]
     made.lose(node)
@@ -396,7 +395,7 @@ def test_a_removed_node_that_comes_back_is_a_new_one_and_stops_what_it_had() -> 
     assert [(stop.allocation, stop.epoch) for stop in stops] == [(WEB, epoch)]
 
 
-def test_a_removed_node_holds_up_no_spreading() -> None:
+def test_removed_node_does_not_block_topology_spread() -> None:
     """A domain in which nothing runs keeps all others from getting more than `maxSkew`."""
     even = SpreadConstraint("skerry/node", label_selector=LabelSelector({"app": "web"}))
     made = World("a1", "a2", "a3")
@@ -409,7 +408,7 @@ def test_a_removed_node_holds_up_no_spreading() -> None:
 
 
 @pytest.mark.parametrize("gpu", [0, 1000])
-def test_what_is_in_flight_to_a_removed_node_stays_so_and_holds_up_nobody(gpu: int) -> None:
+def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
     """Of a plan whose leader is gone, nobody knows for a while whether it will be applied."""
     made = World("a2")
     made.register("a1", gpus=Gpus(1, "x"))
@@ -425,8 +424,8 @@ def test_what_is_in_flight_to_a_removed_node_stays_so_and_holds_up_nobody(gpu: i
         assert (placement.allocation, placement.node) == ("default/more.0", "a2")
 
 
-def test_a_small_cluster_stays_one_however_many_nodes_were_removed() -> None:
-    """On few nodes, what waits is arranged so that more of it fits."""
+def test_removed_nodes_do_not_count_towards_cluster_size() -> None:
+    """On small clusters, pending allocations are repacked so that more of them fit."""
     made = World("a1", "a2", cpu=1000)
     for _ in range(40):
         made.register("a3")

@@ -22,7 +22,7 @@ def test_the_same_registration_again_changes_nothing() -> None:
     assert world.state_of("default/web.0") == "running"
 
 
-def test_a_replaced_sandboxer_keeps_bookings_until_its_agent_reports_each_attempt() -> None:
+def test_replaced_sandboxer_keeps_attempts_until_the_agent_reports_them() -> None:
     world = filled()
     world.report("default/web.0", "running", sequence=50)
     done = world.register("a1", incarnation="i2")
@@ -51,7 +51,7 @@ def test_a_reboot_ends_everything_that_was_on_the_node() -> None:
     assert next_due_ms(world.state) == world.now_ms + 1000
 
 
-def test_capacity_that_shrank_keeps_bookings_and_takes_no_new_work() -> None:
+def test_shrunken_node_keeps_its_attempts_and_takes_no_new_work() -> None:
     world = filled()
     done = world.register("a1", cpu=150)
     assert done.outcome == "updated"
@@ -83,7 +83,7 @@ def test_impossible_node_commands_are_refused_with_a_code() -> None:
     assert world.cordon("a1", "broken").code == "bad-node-state"
 
 
-def test_an_unknown_node_desires_nothing() -> None:
+def test_unknown_node_has_no_assignments() -> None:
     world = filled()
     assert world.state.desired_for("a9") == ((), ())
     assert world.state.node("a9") is None

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.commands import Placement
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from tests.support.scheduler_world import GIB, MIB, OK, World, job
 
 
@@ -16,7 +16,7 @@ def refusals(world: World, *placements: Placement) -> list[str]:
     return [refusal.code for refusal in done.refused]
 
 
-def test_a_placement_books_the_node_and_is_desired_there() -> None:
+def test_placement_allocates_capacity_and_becomes_an_assignment() -> None:
     world = World("a1")
     world.submit(job(ports=(80,)))
     done = world.plan(world.at("default/web.0", "a1"))
@@ -41,7 +41,7 @@ def test_a_placement_books_the_node_and_is_desired_there() -> None:
     [({"cpu_millicores": 2500}, "no-cpu"), ({"memory_bytes": 3 * GIB}, "no-memory"), ({"pids": 600}, "no-pids"),
      ({"ports": (80,)}, "port-taken")],
 )  # fmt: skip
-def test_what_no_longer_fits_is_refused_and_what_fits_is_placed(spec: dict[str, object], code: str) -> None:
+def test_plan_is_applied_partially_if_some_placements_no_longer_fit(spec: dict[str, object], code: str) -> None:
     world = World("a1", "a2")
     world.submit(job(replicas=3, **spec))
     both = [world.at("default/web.0", "a1"), world.at("default/web.1", "a1"), world.at("default/web.2", "a2")]
@@ -73,7 +73,7 @@ def test_one_unit_too_much_is_refused(spec: dict[str, object], code: str) -> Non
     assert refusals(world, world.at("default/web.0", "a1")) == [code]
 
 
-def test_a_placement_for_what_changed_since_is_refused() -> None:
+def test_placement_for_a_changed_job_or_node_is_rejected() -> None:
     world = World("a1", "a2")
     world.submit(job())
     good = world.at("default/web.0", "a1")
@@ -88,7 +88,7 @@ def test_a_placement_for_what_changed_since_is_refused() -> None:
     assert refusals(world, world.at("default/web.0", "a1")) == ["job-stopped"]
 
 
-def test_a_node_that_was_cordoned_or_registered_anew_refuses_older_plans() -> None:
+def test_cordoned_or_reregistered_node_rejects_older_plans() -> None:
     world = World("a1")
     world.submit(job())
     made_before = world.at("default/web.0", "a1")
@@ -108,7 +108,7 @@ def test_an_allocation_is_never_placed_twice() -> None:
     assert refusals(world, world.at("default/web.0", "a2")) == ["already-placed"]
 
 
-def test_a_stopping_attempt_keeps_its_room_and_its_allocation() -> None:
+def test_stopping_attempt_keeps_its_capacity_and_blocks_a_new_one() -> None:
     world = World("a1", cpu=100)
     world.submit(job())
     world.schedule()
@@ -143,7 +143,7 @@ def test_the_same_port_number_is_free_on_another_node() -> None:
 
 @pytest.mark.parametrize("name", ["", ".", "web.0", "default/web.", "default/web.00", "default/web.-1", "default/web.٣",
                                   "default/web.0.0", "default/web.99999999999"])  # fmt: skip
-def test_a_crooked_allocation_id_names_nothing(name: str) -> None:
+def test_malformed_allocation_id_matches_nothing(name: str) -> None:
     world = World("a1")
     world.submit(job())
     assert world.state.allocation(name) is None
@@ -151,7 +151,7 @@ def test_a_crooked_allocation_id_names_nothing(name: str) -> None:
     assert refusals(world, placement) in (["no-such-job"], ["not-wanted"])
 
 
-def test_a_placement_goes_to_a_spare_where_its_node_has_no_room_left() -> None:
+def test_placement_uses_a_fallback_node_when_its_node_is_full() -> None:
     world = World("a1", "a2", "a3", cpu=1000)
     for name in ("web", "api", "db"):
         world.submit(job(name, cpu_millicores=1000))
@@ -161,7 +161,7 @@ def test_a_placement_goes_to_a_spare_where_its_node_has_no_room_left() -> None:
     assert [world.shown(f"default/{name}.0")["node"] for name in ("web", "api", "db")] == ["a1", "a2", "a3"]
 
 
-def test_a_spare_is_checked_like_any_other_node() -> None:
+def test_fallback_node_is_checked_like_any_other() -> None:
     world = World("a1", "a2", cpu=1000)
     for name in ("web", "api"):
         world.submit(job(name, cpu_millicores=1000))
@@ -172,7 +172,7 @@ def test_a_spare_is_checked_like_any_other_node() -> None:
     assert (refusal.allocation, refusal.node) == ("default/api.0", "a1")
 
 
-def test_a_draft_on_few_nodes_names_spares_and_on_many_none() -> None:
+def test_plans_name_fallback_nodes_only_on_small_clusters() -> None:
     few, many = World("a1", "a2", "a3"), World(*(f"a{number}" for number in range(65)))
     for world in (few, many):
         world.submit(job())

@@ -1,4 +1,4 @@
-"""The scheduler's deciding modules know no clock, no chance, no world, and make no sets."""
+"""The scheduler's pure modules use no clock, randomness, I/O or sets."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FORBIDDEN = {
     "cluster", "agents", "chaos", "skerry",
 }  # fmt: skip
 
-PURE_ELSEWHERE = ("cluster.ring", "cluster.shards")
+PURE_ELSEWHERE = ("cluster.quantities", "cluster.ring", "cluster.shards")
 """Deciding modules of the package below, held to the same rules."""
 
 
@@ -33,12 +33,12 @@ def tree_of(name: str) -> ast.Module:
     return ast.parse((ROOT.parent / name).read_text())
 
 
-def test_the_deciding_modules_are_found() -> None:
+def test_pure_modules_are_found() -> None:
     assert len(DECIDING) > 25
 
 
 @pytest.mark.parametrize("name", DECIDING)
-def test_a_deciding_module_imports_nothing_that_acts(name: str) -> None:
+def test_pure_module_imports_nothing_with_side_effects(name: str) -> None:
     imported = set()
     for node in ast.walk(tree_of(name)):
         if isinstance(node, ast.Import):
@@ -50,7 +50,7 @@ def test_a_deciding_module_imports_nothing_that_acts(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECIDING)
-def test_a_deciding_module_makes_no_sets_whose_order_could_leak(name: str) -> None:
+def test_pure_module_creates_no_sets(name: str) -> None:
     for node in ast.walk(tree_of(name)):
         assert not isinstance(node, ast.Set | ast.SetComp), f"{name}:{node.lineno}"
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):

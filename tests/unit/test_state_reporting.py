@@ -1,4 +1,4 @@
-"""What nodes report: order, repetition, unknown work, and when capacity comes free."""
+"""Status reports: ordering, duplicates, unknown workloads and freeing capacity."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_running_report_shows_pid_and_cgroup() -> None:
     assert world.state.job("default/web")["state"] == "running"  # type: ignore[index]
 
 
-def test_the_trace_is_told_which_reports_counted_and_callers_elsewhere_are_not() -> None:
+def test_applied_reports_are_traced_but_not_returned_to_remote_callers() -> None:
     world = placed()
     done = world.runs("default/web.0")
     epoch = world.shown("default/web.0")["epoch"]
@@ -71,7 +71,7 @@ def test_a_repeated_or_older_report_is_stale() -> None:
     assert world.shown("default/web.0")["exit"]["code"] == 0
 
 
-def test_a_late_running_report_after_the_exit_is_no_news() -> None:
+def test_running_report_after_the_exit_is_stale() -> None:
     world = placed(kind="batch")
     epoch, node = world.shown("default/web.0")["epoch"], node_of(world)
     world.report("default/web.0", "exited", OK, sequence=9)
@@ -80,7 +80,7 @@ def test_a_late_running_report_after_the_exit_is_no_news() -> None:
     assert world.state_of("default/web.0") == "complete"
 
 
-def test_what_runs_on_though_it_ended_is_unknown() -> None:
+def test_ended_attempt_reported_as_running_is_unknown() -> None:
     world = placed(kind="batch")
     epoch, node = world.shown("default/web.0")["epoch"], node_of(world)
     world.report("default/web.0", "exited", LOST, sequence=9)
@@ -120,7 +120,7 @@ def test_unknown_work_gets_a_stop_record_until_its_exit_is_reported() -> None:
     assert world.state.desired_for(node)[1] == ()
 
 
-def test_wanted_work_called_unknown_is_not_stopped() -> None:
+def test_wanted_attempt_named_in_stop_unknown_is_not_stopped() -> None:
     world = placed()
     node, epoch = node_of(world), world.shown("default/web.0")["epoch"]
     assert world.apply(commands.StopUnknown(node, (("default/web.0", epoch),), world.now_ms)).stops == ()
@@ -166,7 +166,7 @@ def test_a_crashing_service_restarts_with_growing_back_off_from_the_committed_ex
     assert world.shown("default/web.0")["attempt"] == 8
 
 
-def test_a_minute_of_running_starts_the_back_off_anew() -> None:
+def test_running_for_a_minute_resets_the_back_off() -> None:
     world = placed()
     for wait_ms in (1000, 2000):
         world.ends("default/web.0", BAD)
@@ -214,7 +214,7 @@ def test_the_last_attempts_are_kept_newest_first() -> None:
     assert table.rows - table.free_rows() == HISTORY_KEPT + 1
 
 
-def test_pushing_to_nodes_needs_only_those_that_changed() -> None:
+def test_only_changed_nodes_are_listed_for_sync() -> None:
     world = World(*(f"a{n}" for n in range(20)))
     world.submit(job())
     before = world.state.index
@@ -229,7 +229,7 @@ def test_pushing_to_nodes_needs_only_those_that_changed() -> None:
     assert len(world.state.changed_nodes(0)) == 20
 
 
-def test_the_words_of_a_node_are_bounded() -> None:
+def test_free_text_in_reports_is_truncated() -> None:
     world = placed()
     world.ends("default/web.0", Exit(None, None, "start-failed", False, "x" * 10**5))
     assert len(world.shown("default/web.0")["exit"]["detail"]) == 1024

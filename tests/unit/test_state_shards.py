@@ -1,4 +1,4 @@
-"""Owners in the replicated state: epochs, what a stale plan may still do, snapshots, own arcs first."""
+"""Shard ownership: epochs, stale plans, snapshots and the preference for the local shard."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from cluster.shards import HISTORY_MAX, ring_of
 from scheduler import commands
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.state import OwnersResult, State
 from scheduler.state.shards import PROBES
 from tests.support.scheduler_world import World, job
@@ -35,13 +35,13 @@ def world() -> Sharded:
     return Sharded(*(f"a{number}" for number in range(12)))
 
 
-def test_nobody_owns_anything_before_the_first_epoch(world: Sharded) -> None:
+def test_there_are_no_owners_before_the_first_epoch(world: Sharded) -> None:
     assert world.state.books.shards.epoch == 0
     assert world.owner("a1") is None
     assert [node["owner"] for node in world.state.nodes()] == [None] * 12
 
 
-def test_owners_are_put_in_force_by_the_next_epoch_alone(world: Sharded) -> None:
+def test_set_owners_requires_the_next_epoch(world: Sharded) -> None:
     granted = world.own("n2", "n1", "n3", "n1")
     assert (granted.ok, granted.epoch, granted.owners) == (True, 1, ALL)
     ((kind, fields),) = granted.changes
@@ -54,7 +54,7 @@ def test_owners_are_put_in_force_by_the_next_epoch_alone(world: Sharded) -> None
     assert world.state.books.shards.owners == ALL
 
 
-def test_a_placement_tells_whose_its_node_was_when_it_was_planned(world: Sharded) -> None:
+def test_placement_event_names_the_owner_at_planning_time(world: Sharded) -> None:
     world.own("n1", "n2", "n3")
     world.own("n1", "n2")
     world.submit(job(replicas=12))
@@ -80,7 +80,7 @@ def test_only_placements_on_nodes_that_moved_after_the_plans_epoch_are_refused(w
     assert world.plan_at(2, world.at("default/web.0", moved)) == {}
 
 
-def test_a_node_that_moved_away_and_back_refuses_plans_of_before(world: Sharded) -> None:
+def test_node_that_moved_away_and_back_rejects_older_plans(world: Sharded) -> None:
     world.own(*ALL)
     moved = next(node for node in world.state.books.nodes.names if world.owner(node) == "n2")
     world.submit(job(replicas=2))
@@ -123,7 +123,7 @@ def test_owners_survive_a_snapshot_and_are_part_of_the_digest(world: Sharded) ->
     assert list(copy.nodes()) == list(world.state.nodes())
 
 
-def test_a_draft_looks_on_its_own_arcs_first_and_then_everywhere(world: Sharded) -> None:
+def test_planner_prefers_its_own_shard_and_then_uses_all_nodes(world: Sharded) -> None:
     world.own(*ALL)
     own = [node for node in world.state.books.nodes.names if world.owner(node) == "n2"]
     assert 0 < len(own) < 12
@@ -137,7 +137,7 @@ def test_a_draft_looks_on_its_own_arcs_first_and_then_everywhere(world: Sharded)
     assert Counter(where) == dict.fromkeys(world.state.books.nodes.names, 4)
 
 
-def test_a_job_spreads_beyond_the_own_arcs_before_it_doubles_up(world: Sharded) -> None:
+def test_job_spreads_to_other_shards_before_sharing_a_node(world: Sharded) -> None:
     world.own(*ALL)
     world.submit(job(replicas=12))
     made = draft(world.state, world.now_ms, owner="n2")
@@ -145,7 +145,7 @@ def test_a_job_spreads_beyond_the_own_arcs_before_it_doubles_up(world: Sharded) 
     assert world.owner(made.placements[0].node) == "n2"
 
 
-def test_a_draft_takes_only_the_jobs_it_is_told_to(world: Sharded) -> None:
+def test_planner_plans_only_its_own_jobs(world: Sharded) -> None:
     world.own(*ALL)
     for number in range(9):
         world.submit(job(f"j{number}"))
@@ -172,7 +172,7 @@ def test_a_node_that_joins_later_has_its_owner_at_once(world: Sharded) -> None:
 
 @pytest.mark.parametrize("owner", ALL)
 @pytest.mark.parametrize(("nodes", "each", "limit"), [(3, 2, 256), (3, 16, 16), (12, 5, 7), (100, 3, 48)])
-def test_a_job_spreads_evenly_over_like_nodes_whoever_owns_them(owner: str, nodes: int, each: int, limit: int) -> None:
+def test_job_spreads_evenly_over_equal_nodes_regardless_of_owner(owner: str, nodes: int, each: int, limit: int) -> None:
     world = Sharded(*(f"a{number}" for number in range(1, nodes + 1)))
     world.own(*ALL)
     world.submit(job(replicas=nodes * each, cpu_millicores=50))

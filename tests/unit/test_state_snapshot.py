@@ -1,4 +1,4 @@
-"""A state that is frozen, written out and read back is the same state."""
+"""A state restored from a snapshot equals the original."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def read_back(state: State, data: bytes, size: int = 1 << 16) -> State:
 
 
 @pytest.mark.parametrize("size", [1, 7, 4096, 1 << 30])
-def test_a_state_read_back_is_the_same_however_its_bytes_are_cut(size: int) -> None:
+def test_restored_state_is_equal_however_the_stream_is_chunked(size: int) -> None:
     world = busy()
     data = b"".join(world.state.freeze().chunks())
     again = read_back(world.state, data, size)
@@ -73,7 +73,7 @@ def test_an_empty_state_can_be_read_back() -> None:
     assert whole(read_back(state, b"".join(state.freeze().chunks()))) == whole(state)
 
 
-def test_both_go_on_alike_after_it() -> None:
+def test_restored_and_original_state_stay_equal_under_later_commands() -> None:
     """Rows are numbered, and jobs served, the same from then on."""
     world = busy()
     again = World()
@@ -125,7 +125,7 @@ def test_a_frozen_state_does_not_change_while_commands_are_applied() -> None:
     assert still.digest() == digest != world.state.digest()
 
 
-def test_it_can_be_written_by_another_thread_while_commands_are_applied() -> None:
+def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> None:
     world = World(*(f"a{number}" for number in range(20)), cpu=10**6, pids=10**6, memory=1 << 40)
     world.submit(job(replicas=6_000, ports=()))
     for _ in range(12):
@@ -182,7 +182,7 @@ def test_the_state_of_another_index_or_term_is_refused() -> None:
             State().restore(index, term, [data])
 
 
-def test_what_a_newer_program_wrote_is_refused_rather_than_half_read() -> None:
+def test_snapshot_from_a_newer_version_is_rejected() -> None:
     world = busy()
     data = b"".join(world.state.freeze().chunks())
     newer = data.replace(b"\x94\x05", b"\x94\x06", 1)
@@ -194,7 +194,7 @@ def test_what_a_newer_program_wrote_is_refused_rather_than_half_read() -> None:
         State().restore(world.state.index, world.state.term, [unknown])
 
 
-def test_a_state_that_an_older_program_wrote_is_what_this_one_makes_of_the_same_commands() -> None:
+def test_snapshot_from_an_older_version_equals_a_replay_of_its_commands() -> None:
     """Written in format 4, from the same history."""
     written = lzma.decompress((Path(state_views.__file__).parent / "state-4.xz").read_bytes())
     today = small_history().state
@@ -204,7 +204,7 @@ def test_a_state_that_an_older_program_wrote_is_what_this_one_makes_of_the_same_
     assert whole(again) == whole(today)
 
 
-def test_a_section_that_an_older_program_did_not_write_reads_as_zeros() -> None:
+def test_missing_section_reads_as_zeros() -> None:
     world = World("a1")
     world.submit(job(replicas=2))
     world.schedule()
@@ -239,7 +239,7 @@ def test_objects_are_copied_by_pages_on_the_first_write_after_a_freeze() -> None
     assert first[1].digest() != objects.freeze()[1].digest()
 
 
-def test_a_page_that_would_inflate_beyond_all_bounds_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_that_decompresses_beyond_the_limit_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     import zlib
 
     monkeypatch.setattr(f"{unpacked.__module__}.PAGE_BYTES_MAX", 1 << 20)

@@ -1,4 +1,4 @@
-"""Submitting and stopping jobs: request ids, versions, and what becomes of the attempts before."""
+"""Submitting and stopping jobs: request ids, versions and the effect on existing attempts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def waiting(world: World) -> list[str]:
     return [item.allocation for item in pending(world.state, world.now_ms)]
 
 
-def test_a_new_job_is_version_one_and_all_of_it_waits() -> None:
+def test_new_job_has_version_one_and_all_allocations_pending() -> None:
     world = World("a1")
     done = world.submit(job(replicas=3, grace_s=0))
     assert (done.ok, done.job, done.version, done.outcome, done.index) == (True, "default/web", 1, "created", 2)
@@ -59,7 +59,7 @@ def test_a_request_id_with_another_body_is_refused() -> None:
     world.submit(job(), request="once")
     for refused in (
         world.submit(job(replicas=2), request="once"),
-        world.submit(job(run_s_max=60), request="once"),
+        world.submit(job(active_deadline_s=60), request="once"),
         world.submit(job(), request="once", expected=1),
         world.stop(request="once"),
     ):
@@ -96,7 +96,7 @@ def test_compare_and_set_refuses_another_version_and_is_not_remembered() -> None
     assert world.submit(job(replicas=2), request="cas", expected=1).version == 2
 
 
-def test_submitting_what_is_there_already_makes_no_new_version() -> None:
+def test_unchanged_submission_creates_no_new_version() -> None:
     world = World("a1")
     world.submit(job())
     same = world.submit(job())
@@ -121,7 +121,7 @@ def test_scaling_down_stops_the_surplus_and_frees_it_only_when_its_exit_is_repor
     ]  # type: ignore[index]
 
 
-def test_scaling_down_forgets_what_has_ended_beyond_it() -> None:
+def test_scaling_down_drops_ended_surplus_allocations() -> None:
     world = World("a1")
     world.submit(job(replicas=2))
     world.schedule()
@@ -140,7 +140,7 @@ def test_scaling_up_leaves_running_attempts_alone() -> None:
     assert world.state_of("default/web.0") == "running"
 
 
-def test_scaling_down_and_up_again_places_the_stopped_one_anew_after_its_exit() -> None:
+def test_scaling_down_and_up_replaces_the_stopped_allocation_after_its_exit() -> None:
     world = World("a1")
     world.submit(job(replicas=2, restart_policy="Never"))
     world.schedule()
@@ -151,7 +151,7 @@ def test_scaling_down_and_up_again_places_the_stopped_one_anew_after_its_exit() 
     assert waiting(world) == ["default/web.1"]
 
 
-def test_a_new_shape_stops_old_attempts_and_places_each_after_its_own_exit() -> None:
+def test_new_revision_stops_old_attempts_and_replaces_each_after_its_exit() -> None:
     world = World("a1")
     world.submit(job(replicas=2))
     world.schedule()
@@ -168,7 +168,7 @@ def test_a_new_shape_stops_old_attempts_and_places_each_after_its_own_exit() -> 
     assert [stop.allocation for stop in stops] == ["default/web.0"]
 
 
-def test_a_new_shape_gives_failed_allocations_a_fresh_start() -> None:
+def test_new_revision_resets_failure_counts() -> None:
     world = World("a1")
     world.submit(job(kind="batch", backoff_limit=0))
     world.schedule()
@@ -203,7 +203,7 @@ def test_stopping_orders_every_live_attempt_to_stop_and_nothing_starts_again() -
     assert world.free("a1") == (4000, 4 << 30, 1000)
 
 
-def test_stopping_what_is_not_there_is_refused_and_stopping_twice_changes_nothing() -> None:
+def test_stopping_a_missing_job_is_rejected_and_stopping_twice_changes_nothing() -> None:
     world = World("a1")
     assert world.stop("nothing").code == "no-such-job"
     world.submit(job())
@@ -235,7 +235,7 @@ def test_too_many_allocations_in_all_are_refused() -> None:
     assert world.submit(job("last")).ok
 
 
-def test_what_is_no_command_is_refused_the_same_everywhere() -> None:
+def test_invalid_command_is_rejected_identically_on_every_replica() -> None:
     world = World("a1")
     before = world.state.job_version("default/web")
     for data in (b"", b"\xff" * 10, b"\x92\x01\x93\x63\x01\x02", b"\x92\x01\xc0"):
@@ -244,7 +244,7 @@ def test_what_is_no_command_is_refused_the_same_everywhere() -> None:
     assert world.state.job_version("default/web") == before
 
 
-def test_a_command_about_what_is_gone_by_then_stops_no_replica() -> None:
+def test_command_for_a_deleted_object_stops_no_replica() -> None:
     """What applies to one of them applies to all, at the same entry."""
     gone, end = "default/gone.0", commands.AllocationStatus("default/gone.0", 1, 1, "exited", 0, "", BAD)
     late: tuple[commands.Command, ...] = (
@@ -291,14 +291,14 @@ def test_a_command_of_a_newer_version_stops_the_replica() -> None:
     assert world.state.index == 1
 
 
-def test_a_command_has_the_lowest_version_that_can_say_it() -> None:
+def test_command_is_encoded_with_the_lowest_possible_version() -> None:
     def version(**changes: Any) -> int:
         data = commands.encode(commands.SubmitJob(job(**changes), "once", -1, 0))
         return int(msgspec.msgpack.decode(data)[0])
 
     assert version() == version(tolerations=(Toleration("sla", "Equal", "7"),)) == 1
     assert version(tolerations=(Toleration("sla", "Gt", "7"),)) == 2
-    assert version(run_s_max=60) == 6
+    assert version(active_deadline_s=60) == 6
 
 
 def test_an_environment_in_another_order_is_the_same_body() -> None:
@@ -324,6 +324,6 @@ def test_an_environment_in_another_order_is_the_same_body() -> None:
         commands.ReportStatus("a1", "i", (commands.AllocationStatus("x", 1, 1 << 63, "running", 1, "", None),), 1),
     ],
 )
-def test_numbers_no_state_could_hold_make_a_bad_command(command: commands.Command) -> None:
+def test_out_of_range_numbers_make_a_bad_command(command: commands.Command) -> None:
     world = World("a1")
     assert world.apply(command).code == "bad-command"

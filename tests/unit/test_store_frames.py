@@ -1,4 +1,4 @@
-"""A frame says what was put in, or nothing."""
+"""A frame decodes to exactly what was encoded, or is rejected."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ entries_strategy = st.lists(st.binary(max_size=80), max_size=6).map(
 
 
 @given(entries_strategy)
-def test_what_is_encoded_is_decoded(entries: list[Entry]) -> None:
+def test_frame_round_trips(entries: list[Entry]) -> None:
     raw = frame_of(entries)
     header = decode_header(raw, 0)
     assert header is not None
@@ -73,7 +73,7 @@ def test_a_body_that_contradicts_its_header_is_refused() -> None:
         assert decode_body(raw, 0, header) is None
 
 
-def test_a_body_that_is_no_batch_is_refused() -> None:
+def test_undecodable_body_is_rejected() -> None:
     raw, _ = encode_frame(b"\xc1garbage", segment_id=7, sequence=9, first=(1, 1), last=(1, 1), previous=5)
     header = decode_header(raw, 0)
     assert header is not None

@@ -75,7 +75,7 @@ def test_a_directory_of_a_newer_version_is_refused() -> None:
     assert caught.value.hint
 
 
-def test_a_newer_version_with_other_fields_is_named_too() -> None:
+def test_newer_version_is_detected_even_with_unknown_fields() -> None:
     disk = closed_store(ForgettingDisk(Random(1)))
     disk.open(IDENTITY_NAME).write_at(0, b'{"format": 7, "realm": "x"}'.ljust(400))
     with pytest.raises(StoreTooNew, match="format 7"):
@@ -113,7 +113,7 @@ def test_an_identity_without_a_log_is_not_taken_for_a_new_store() -> None:
         opened(disk)
 
 
-def test_making_a_store_may_be_interrupted_anywhere() -> None:
+def test_store_creation_survives_a_crash_at_any_point() -> None:
     for point in range(1, 40):
         disk = ForgettingDisk(Random(point), torn=bool(point % 2))
         disk.crash_at(point)

@@ -1,4 +1,4 @@
-"""After a crash a store holds what it promised, or says that it does not."""
+"""After a crash, a store either has all acknowledged data or reports that it is corrupt."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def test_a_zeroed_range_before_the_last_frame_retires_the_store(first: int, last
 
 
 @pytest.mark.parametrize("length", [0, 100, HEADER_BYTES, 1000, SEGMENT_BYTES - 1])
-def test_a_cut_segment_file_retires_the_store(length: int) -> None:
+def test_truncated_segment_file_retires_the_store(length: int) -> None:
     disk = ForgettingDisk(Random(1))
     filled(disk).close()
     disk = disk.reopen()
@@ -204,7 +204,7 @@ def test_two_damaged_frames_at_the_end_are_not_a_torn_tail() -> None:
         opened(disk)
 
 
-def test_a_torn_frame_is_cut_and_its_place_used_again() -> None:
+def test_torn_frame_is_erased_and_its_space_reused() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk)
     place = frames(disk)[-1][1]
@@ -221,7 +221,7 @@ def test_a_torn_frame_is_cut_and_its_place_used_again() -> None:
     assert content(opened(disk.reopen())) == (HardState(1, "n2"), entries(1, 7))
 
 
-def test_the_remains_of_a_cut_frame_are_gone_for_good() -> None:
+def test_erased_torn_frame_never_reappears() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk)
     (start, end), name = frames(disk)[-1], segment_name(1)
@@ -261,7 +261,7 @@ def test_a_failed_write_is_never_tried_again(operation: str) -> None:
         store.append(None, entries(7, 1))
 
 
-def test_a_lying_sync_loses_what_was_promised() -> None:
+def test_fake_sync_loses_acknowledged_data() -> None:
     disk = ForgettingDisk(Random(1))
     opened(disk).close()
     disk = disk.reopen()
@@ -340,7 +340,7 @@ def test_a_full_disk_leaves_no_half_made_segment_and_recovers_when_space_is_free
     assert store.headroom_bytes > 0
 
 
-def test_filling_ahead_ends_when_the_store_is_to_be_closed() -> None:
+def test_preallocation_stops_when_the_store_closes() -> None:
     disk = ForgettingDisk(Random(1))
     store = LogStore.open(disk, node_id="n1", cluster_name="blue", dice=SeededDice(1))
     before, writes = disk.names(), disk.counts["write"]
@@ -364,7 +364,7 @@ def test_filling_ahead_ends_when_the_store_is_to_be_closed() -> None:
     )
 
 
-def test_a_batch_that_finds_no_room_changes_nothing() -> None:
+def test_batch_that_does_not_fit_changes_nothing() -> None:
     disk = ForgettingDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
     store = filled(disk)
     with pytest.raises(DiskFull):
@@ -384,7 +384,7 @@ def test_an_unreadable_disk_is_a_store_error() -> None:
     assert caught.value.hint
 
 
-def test_promises_are_never_taken_back_even_by_mistake() -> None:
+def test_store_asserts_that_term_and_vote_never_regress() -> None:
     store = filled(ForgettingDisk(Random(1)))
     for hard_state, new in [
         (HardState(0, None), []),

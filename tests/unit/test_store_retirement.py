@@ -1,4 +1,4 @@
-"""A damaged store is taken out of service, whole, and an empty one takes its place."""
+"""A corrupt store is moved aside and replaced by an empty one."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ def damaged(seed: int = 0) -> tuple[ForgettingDisk, str]:
 
 
 def set_aside(disk: ForgettingDisk) -> list[str]:
-    return sorted(name for name in disk._platter.durable_names if "/" in name)
+    return sorted(name for name in disk._state.durable_names if "/" in name)
 
 
-def test_a_damaged_store_is_set_aside_and_an_empty_one_with_another_id_begins() -> None:
+def test_corrupt_store_is_replaced_by_an_empty_one_with_a_new_id() -> None:
     disk, old = damaged()
     store = opened(disk, 2)
     assert store.store_id != old
@@ -52,7 +52,7 @@ def test_a_damaged_store_is_set_aside_and_an_empty_one_with_another_id_begins() 
     assert len(again.recovered.entries) == 1
 
 
-def test_a_damaged_store_is_refused_where_nobody_could_teach_a_new_one() -> None:
+def test_corrupt_store_is_rejected_if_retirement_is_disabled() -> None:
     disk, old = damaged()
     with pytest.raises(StoreCorrupt):
         opened(disk, retire=False)
@@ -85,7 +85,7 @@ def test_another_replicas_or_a_copied_directory_is_refused_and_left_alone() -> N
 
 
 @pytest.mark.parametrize("torn", [False, True])
-def test_a_crash_anywhere_in_the_retirement_ends_in_one_new_store_that_may_not_found(torn: bool) -> None:
+def test_crash_during_retirement_yields_one_new_store_that_cannot_bootstrap(torn: bool) -> None:
     whole, _ = damaged()
     before = whole.operations
     opened(whole, 2).close()
@@ -104,7 +104,7 @@ def test_a_crash_anywhere_in_the_retirement_ends_in_one_new_store_that_may_not_f
         store.close()
 
 
-def test_what_was_set_aside_before_is_not_overwritten() -> None:
+def test_earlier_retired_files_are_not_overwritten() -> None:
     disk, old = damaged()
     disk.set_aside(segment_name(1), f"retired-{old}")
     store = opened(disk, 2)

@@ -1,4 +1,4 @@
-"""Snapshot files, and log and snapshots together: whatever step the power goes at, nothing durable is lost."""
+"""Snapshot files and their interaction with the log. No power cut loses durable data."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def segments(disk: ForgettingDisk) -> list[int]:
     return [number for name in disk.names() if (number := segment_number(name)) is not None]
 
 
-def test_a_snapshot_is_read_back_as_it_was_written_whatever_the_sizes_of_its_pieces() -> None:
+def test_snapshot_round_trips_with_any_chunk_sizes() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 20)
     data = [b"", b"a" * (RECORD_BYTES_MAX + 5), b"b", b"c" * 3000]
@@ -68,7 +68,7 @@ def test_a_snapshot_is_read_back_as_it_was_written_whatever_the_sizes_of_its_pie
     assert state_of(again, written) == b"".join(data)
 
 
-def test_the_log_goes_on_from_the_snapshot_and_keeps_its_tail() -> None:
+def test_log_continues_from_the_snapshot_and_keeps_its_tail() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 100)
     store.snapshots.write(header_at(60, tail=15), pieces(60))
@@ -79,7 +79,7 @@ def test_the_log_goes_on_from_the_snapshot_and_keeps_its_tail() -> None:
 
 
 @pytest.mark.parametrize("operation", ["write", "sync", "rename"])
-def test_a_snapshot_that_finds_no_room_leaves_nothing_behind(operation: Operation) -> None:
+def test_snapshot_on_a_full_disk_leaves_no_file(operation: Operation) -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 100)
     disk.fail(operation, errno.ENOSPC)
@@ -88,7 +88,7 @@ def test_a_snapshot_that_finds_no_room_leaves_nothing_behind(operation: Operatio
     assert not [name for name in disk.names() if name.startswith("snap-")]
 
 
-def test_segments_go_only_when_two_snapshots_stand_for_them() -> None:
+def test_segments_are_deleted_only_when_two_snapshots_cover_them() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 200)
     before = segments(disk)
@@ -113,7 +113,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_one_before_it_is_used() -> None
     store.close()
     for offset in (0, 14, 60, 300, newest.size_bytes - 3):
         twin = disk.copy()
-        twin._platter.inode = disk.inode()
+        twin._state.inode = disk.inode()
         twin.rot(file_name(newest.id), offset)
         again = opened(twin)
         assert again.recovered.snapshot == older, offset
@@ -122,7 +122,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_one_before_it_is_used() -> None
         assert state_of(again, older).startswith(b"state at 100")
 
 
-def test_a_log_without_its_front_and_without_an_intact_snapshot_retires_the_store() -> None:
+def test_compacted_log_without_an_intact_snapshot_retires_the_store() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 200)
     for index in (100, 200):
@@ -142,11 +142,11 @@ def test_a_snapshot_of_another_log_retires_the_store() -> None:
     wrong = SnapshotHeader(type(base)(60, 1, 12345), tail, 1, b"configuration")
     store.snapshots.write(wrong, pieces(60))
     store.close()
-    with pytest.raises(StoreCorrupt, match="not the one that its snapshot stands for"):
+    with pytest.raises(StoreCorrupt, match="does not match its snapshot"):
         opened(disk.reopen())
 
 
-def test_an_install_begins_the_log_anew_and_what_came_before_goes() -> None:
+def test_install_restarts_the_log_and_deletes_older_files() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 100)
     snapshot = store.snapshots.write(header_at(300), pieces(300))
@@ -160,7 +160,7 @@ def test_an_install_begins_the_log_anew_and_what_came_before_goes() -> None:
     assert opened(disk.reopen()).recovered.entries[-1].index == 305
 
 
-def test_a_log_behind_its_base_needs_that_very_snapshot() -> None:
+def test_restarted_log_needs_the_snapshot_it_starts_from() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 100)
     snapshot = store.snapshots.write(header_at(300), pieces(300))
@@ -171,7 +171,7 @@ def test_a_log_behind_its_base_needs_that_very_snapshot() -> None:
         opened(disk.reopen())
 
 
-def test_power_that_goes_between_a_received_snapshot_and_the_new_log_loses_nothing() -> None:
+def test_power_cut_between_receiving_a_snapshot_and_resetting_the_log_loses_nothing() -> None:
     disk = ForgettingDisk(Random(1))
     store = filled(disk, 100)
     snapshot = store.snapshots.write(SnapshotHeader(type(LOG.base)(300, 3, 9), LOG.base_at(250), 1, b"c"), pieces(300))
@@ -202,7 +202,7 @@ def finished(done: list[str], kind: str) -> int:
 
 
 @pytest.mark.parametrize("torn", [False, True])
-def test_at_whatever_operation_the_power_goes_what_was_durable_is_there(torn: bool) -> None:
+def test_power_cut_at_any_operation_keeps_durable_data(torn: bool) -> None:
     crashes = 0
     for point in range(1, 400):
         disk = ForgettingDisk(Random(point), torn=torn)
@@ -240,7 +240,7 @@ def chunk(giver: SnapshotStore, snapshot: Snapshot, offset: int, size: int = 300
     return SnapshotChunk(1, snapshot.id, offset, giver.read(snapshot.id, offset, size))
 
 
-def test_pieces_become_the_same_file_and_only_the_next_one_is_taken() -> None:
+def test_chunks_rebuild_the_file_and_are_accepted_only_in_order() -> None:
     giver, snapshot = source()
     taker = opened(ForgettingDisk(Random(3))).snapshots
     offset, complete = taker.take(SnapshotChunk(1, snapshot.id, 0, b""))
@@ -256,7 +256,7 @@ def test_pieces_become_the_same_file_and_only_the_next_one_is_taken() -> None:
     assert b"".join(taker.chunks(complete)) == b"x" * 2000
 
 
-def test_a_restarted_receiver_goes_on_after_what_is_intact() -> None:
+def test_restarted_receiver_resumes_after_the_intact_prefix() -> None:
     giver, snapshot = source()
     disk = ForgettingDisk(Random(3))
     taker = opened(disk).snapshots
@@ -281,7 +281,7 @@ def test_a_restarted_receiver_goes_on_after_what_is_intact() -> None:
     [*(("write", after) for after in range(8)), *(("sync", after) for after in range(4)), ("rename", 0),
      ("sync_directory", 0)],
 )  # fmt: skip
-def test_a_disk_that_was_full_for_a_moment_keeps_no_part_that_may_have_holes(
+def test_partial_file_is_deleted_after_a_disk_full_error(
     operation: Operation, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failed sync the kernel may have dropped what it could not write: a later sync says nothing of it."""
@@ -301,17 +301,17 @@ def test_a_disk_that_was_full_for_a_moment_keeps_no_part_that_may_have_holes(
     assert (again.held, again.damaged) == ((snapshot,), [])
 
 
-def test_pieces_of_another_file_of_the_same_index_are_not_mixed_in() -> None:
+def test_chunks_of_different_files_with_the_same_index_are_not_mixed() -> None:
     giver, snapshot = source()
     other = giver.write(header_at(90), iter([b"y" * 50] * 40))
     disk = ForgettingDisk(Random(3))
     taker = opened(disk).snapshots
     taker.take(chunk(giver, snapshot, 0))
-    assert taker.take(chunk(giver, other, 300)) == (0, None), "begun anew"
+    assert taker.take(chunk(giver, other, 300)) == (0, None), "restarted from offset 0"
     assert len([name for name in disk.names() if name.endswith(".part")]) == 1
 
 
-def test_a_file_that_does_not_fit_together_is_thrown_away() -> None:
+def test_received_file_that_fails_verification_is_deleted() -> None:
     giver, snapshot = source()
     disk = ForgettingDisk(Random(3))
     taker = opened(disk).snapshots
@@ -324,7 +324,7 @@ def test_a_file_that_does_not_fit_together_is_thrown_away() -> None:
     assert not [name for name in disk.names() if name.endswith(".part")]
 
 
-def test_a_damaged_file_is_not_given_to_others() -> None:
+def test_corrupt_file_is_not_sent_to_peers() -> None:
     disk = ForgettingDisk(Random(2))
     store = filled(disk, 100)
     snapshot = store.snapshots.write(header_at(90), pieces(90))

@@ -1,4 +1,4 @@
-"""A campaign's totals, its failures and their repeating lines, with runs that are made up."""
+"""Campaign totals, failures and reproduction commands, using fake runs."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ def test_totals_and_medians_of_a_clean_campaign():
     assert any("no seed reached never" in line for line in in_words(report))
 
 
-def test_a_few_seeds_are_not_blamed_for_what_they_missed():
+def test_small_campaign_reports_no_coverage_gaps():
     made, _ = campaign(lambda plan, digest: outcome(plan))
     assert made.carry_out(range(5)).weak == ()
 
 
-def test_a_failure_names_its_checker_and_the_line_that_repeats_it():
+def test_failure_names_its_checker_and_repro_command():
     made, said = campaign(
         lambda plan, digest: outcome(plan, failures=(Failure("vote-once", "two votes"),) if plan.seed == 3 else ()),
         Wanted(breaks=("double-vote",), transport="direct"),
@@ -75,7 +75,7 @@ def test_the_first_failure_can_end_a_campaign():
     assert made.carry_out(range(50)).seeds == 1
 
 
-def test_what_cannot_be_decided_is_not_a_failure_and_not_clean():
+def test_inconclusive_result_is_neither_a_failure_nor_clean():
     made, _ = campaign(lambda plan, digest: outcome(plan, unknown=("linearizable",)))
     report = made.carry_out(range(3))
     assert (report.ok, report.undecided, report.unknown) == (True, True, {"linearizable": 3})
@@ -102,7 +102,7 @@ def test_the_same_fault_drawn_twice_is_counted_twice_when_shrunk():
     assert Wanted(faults=(0, 1)).applied(doubled).faults == doubled.faults
 
 
-def test_seeds_that_differ_when_run_again_are_told():
+def test_nondeterministic_seeds_are_reported():
     made, _ = campaign(lambda plan, digest: outcome(plan, digest=f"d{plan.seed}" if digest else ""))
     report = made.carry_out(range(10), twice=[2, 4], again=lambda seeds: {2: "d2", 4: "other"})
     assert report.compared is not None
@@ -116,7 +116,7 @@ def test_a_seed_missing_from_the_second_run_differs():
     assert report.compared.differing == (1,)
 
 
-def test_an_interruption_ends_with_what_was_found_so_far():
+def test_interrupt_returns_partial_results():
     def run(plan, digest):
         if plan.seed == 4:
             signal.raise_signal(signal.SIGINT)
@@ -154,7 +154,7 @@ def test_faults_are_named_by_their_numbers():
         parse_faults("all")
 
 
-def test_a_report_holds_numbers_alone():
+def test_report_is_json_serialisable():
     made, _ = campaign(lambda plan, digest: outcome(plan))
     report = made.carry_out(range(3))
     assert msgspec.json.decode(msgspec.json.encode(as_json(report)))["seeds"] == 3

@@ -1,4 +1,4 @@
-"""Simulated clients: what they ask, what they remember, when they ask again."""
+"""Simulated clients: requests, recorded outcomes and retries."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_the_last_acknowledged_file_is_that_of_the_highest_index():
     assert clients.files() == {}, "something of unknown fate may have changed it"
 
 
-def test_what_may_have_been_done_stays_unknown_though_another_try_was_refused():
+def test_unknown_outcome_stays_unknown_after_a_rejected_retry():
     refused = Answer(409, {"code": "version-conflict", "outcome": "not-done"})
     clients, _, _ = carried_out(SUBMIT, Unanswered("timeout"), refused)
     assert list(clients.unknown) == ["j1.1"]
@@ -72,7 +72,7 @@ def test_what_may_have_been_done_stays_unknown_though_another_try_was_refused():
     assert clients.unknown == {}
 
 
-def test_an_order_about_a_node_is_remembered_unless_its_fate_is_unknown():
+def test_node_operation_is_recorded_unless_its_outcome_is_unknown():
     cordon = Call(10, "cordon", "a1", "op0.1", "n2")
     clients, _, _ = carried_out(cordon, OK)
     assert clients.orders() == {"a1": [cordon]}
@@ -80,7 +80,7 @@ def test_an_order_about_a_node_is_remembered_unless_its_fate_is_unknown():
     assert clients.orders() == {}, "the first one may still be carried out"
 
 
-def test_an_unknown_outcome_is_asked_again_elsewhere_under_the_same_id():
+def test_unknown_outcome_is_retried_on_another_replica_with_the_same_id():
     clients, api, trace = carried_out(SUBMIT, Unanswered("timeout"), OK)
     assert [replica for replica, _, _ in api.asked] == ["n2", "n3"]
     assert api.asked[0][2]["request_id"] == api.asked[1][2]["request_id"]
@@ -88,7 +88,7 @@ def test_an_unknown_outcome_is_asked_again_elsewhere_under_the_same_id():
     assert trace.phases == ["invoke", "info", "invoke", "ok"]
 
 
-def test_a_condition_and_a_namespace_reach_the_replica_that_is_asked():
+def test_expected_version_and_namespace_are_sent():
     job = {"name": "j1", "namespace": "team"}
     call = msgspec.structs.replace(SUBMIT, target="team/j1", job=job, expected=0)
     assert request_of(call) == ("/v1/jobs", {"job": job, "request_id": "j1.1", "expected_version": 0})
@@ -96,7 +96,7 @@ def test_a_condition_and_a_namespace_reach_the_replica_that_is_asked():
     assert request_of(msgspec.structs.replace(SUBMIT, kind="read"))[0] == "/v1/jobs/default/j1"
 
 
-def test_a_job_is_read_from_the_list_of_all():
+def test_list_call_reads_one_job_from_the_listing():
     call = msgspec.structs.replace(SUBMIT, kind="list")
     listed = {"jobs": [{"job": "team/j1", "version": 4}, {"job": "default/j1", "version": 2}]}
     assert request_of(call) == ("/v1/jobs", None)
@@ -105,7 +105,7 @@ def test_a_job_is_read_from_the_list_of_all():
     assert told(call, 503, {"code": "no-quorum"}) == ("fail", {}, "no-quorum")
 
 
-def test_what_stays_unknown_is_kept_and_can_be_resolved_later():
+def test_unknown_outcome_can_be_resolved_later():
     clients, api, _ = carried_out(SUBMIT, *[Unanswered("timeout")] * 4)
     assert list(clients.unknown) == ["j1.1"]
     api.answers = [OK]
@@ -113,13 +113,13 @@ def test_what_stays_unknown_is_kept_and_can_be_resolved_later():
     assert clients.acknowledged["j1.1"][2] == 7
 
 
-def test_a_call_that_reached_nobody_goes_to_the_next_replica():
+def test_unsent_call_is_retried_on_the_next_replica():
     _, api, trace = carried_out(SUBMIT, NotSent("unreachable"), OK)
     assert len(api.asked) == 2
     assert trace.phases == ["invoke", "fail", "invoke", "ok"]
 
 
-def test_a_refusal_for_good_is_not_asked_again():
+def test_permanent_rejection_is_not_retried():
     refusal = Answer(422, {"code": "never-fits", "outcome": "not-done"})
     clients, api, trace = carried_out(SUBMIT, refusal)
     assert len(api.asked) == 1
@@ -146,7 +146,7 @@ def test_a_doubled_call_is_made_twice_under_one_id():
         ("submit", 200, None, "info"),
     ],
 )
-def test_what_an_answer_says(kind, status, document, phase):
+def test_response_classification(kind, status, document, phase):
     assert told(Call(0, kind, "j1", "j1.1", "n1"), status, document)[0] == phase
 
 

@@ -1,4 +1,4 @@
-"""Faults that go on by themselves: when a leader that hands over is cut off."""
+"""The timing of the interrupt-transfer fault."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class Trace:
 
 
 def cuts_of(stands_s):
-    """(seconds, whose links are cut) of an abdication at 1 s for 2 s, with a successor that stands at `stands_s`."""
+    """Run a 2 s interrupt-transfer fault at 1 s, with a campaign at `stands_s`. Return the (time, cut links) log."""
     stage = Stage(stands_s)
-    run_virtually(Injector(stage, Trace(), None).run([Fault("abdication", 1_000, 2_000, ("leader",))]))
+    run_virtually(Injector(stage, Trace(), None).run([Fault("interrupt-transfer", 1_000, 2_000, ("leader",))]))
     return [(round(at_s, 2), links) for at_s, links in stage.cuts]
 
 
-def test_a_leader_that_hands_over_is_cut_off_when_its_successor_stands_and_healed_at_the_end():
+def test_leader_is_isolated_when_its_successor_campaigns_and_later_healed():
     assert cuts_of(1.05) == [(1.05, {"n1", "n2", "n3", "a1"}), (3.0, set())]
 
 
-def test_it_is_cut_off_all_the_same_when_nobody_stands():
+def test_leader_is_isolated_even_if_no_replica_campaigns():
     assert cuts_of(9.0)[0][0] == 1 + HANDED_OVER_S

@@ -1,4 +1,4 @@
-"""The oracle of a healed cluster: it names what is wrong, and is silent about what is not."""
+"""Each fuzzer oracle reports real problems and accepts correct states."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class View(msgspec.Struct):
     sessions: tuple[str, ...] = ()
 
 
-def test_one_leader_that_all_know():
+def test_replicas_must_agree_on_the_leader():
     assert oracle.leaderless([View("n1"), View("n2")], 2) == ""
     assert "only 1" in oracle.leaderless([View("n1")], 2)
     assert "nobody" not in oracle.leaderless([View("n1"), View("n2", term=3)], 2)
@@ -47,20 +47,20 @@ def test_every_node_has_a_session_and_is_registered():
     world = World("a1", "a2")
     views = [View("n1", state=world.state, sessions=("a1",)), View("n2", state=world.state, sessions=("a2",))]
     assert oracle.sessionless(views, ["a1", "a2"]) == ""
-    assert oracle.sessionless(views[:1], ["a1", "a2"]) == "no session of a2"
-    assert oracle.sessionless([View("n1", state=world.state, sessions=("a3",))], ["a3"]) == "no session of a3"
+    assert oracle.sessionless(views[:1], ["a1", "a2"]) == "no session for a2"
+    assert oracle.sessionless([View("n1", state=world.state, sessions=("a3",))], ["a3"]) == "no session for a3"
 
 
-def test_an_acknowledged_job_that_is_not_there_is_forgotten():
+def test_missing_acknowledged_job_is_reported():
     world = World("a1")
     result = world.submit(job("web"), request="web.1")
     files = {"web": {"kind": "service"}, "db": {"kind": "service"}, "once": {"kind": "batch"}}
     assert oracle.forgotten(world.state, {"web.1": ("web", "submit", result.index)}, files) == ""
     assert "there is no job db" in oracle.forgotten(world.state, {"db.1": ("db", "submit", 3)}, files)
-    assert "does not know it" in oracle.forgotten(world.state, {"web.2": ("web", "submit", result.index + 5)}, files)
+    assert "does not reflect it" in oracle.forgotten(world.state, {"web.2": ("web", "submit", result.index + 5)}, files)
 
 
-def test_what_ends_by_itself_or_was_stopped_may_have_been_collected():
+def test_finished_or_stopped_job_may_be_garbage_collected():
     world = World("a1")
     files = {"once": {"kind": "batch"}, "nightly": {"kind": "batch", "schedule": "@daily"}}
     assert oracle.forgotten(world.state, {"once.1": ("once", "submit", 3)}, files) == ""
@@ -68,17 +68,17 @@ def test_what_ends_by_itself_or_was_stopped_may_have_been_collected():
     assert "no job nightly" in oracle.forgotten(world.state, {"nightly.1": ("nightly", "submit", 3)}, files)
 
 
-def test_what_waits_while_a_node_has_room_is_unplaced():
+def test_pending_allocation_that_fits_is_reported():
     world = World("a1", cpu=250)
     world.submit(job("web", replicas=3))
-    assert "room" in oracle.unplaced(world.state, ["a1"], world.now_ms)
+    assert "fits on" in oracle.unplaced(world.state, ["a1"], world.now_ms)
     assert oracle.unplaced(world.state, [], world.now_ms) == "", "nobody can reach it"
     world.schedule()
     assert oracle.unplaced(world.state, ["a1"], world.now_ms) == "", "two fit, the third is explained"
 
 
-def test_less_important_work_is_no_reason_to_wait_unless_a_budget_keeps_it():
-    for kept, found in ((0, "room"), (1, "")):
+def test_preemptible_capacity_counts_unless_a_budget_protects_it():
+    for kept, found in ((0, "fits on"), (1, "")):
         world = World("a1", cpu=100)
         world.submit(job("low", priority=-1, available_min=kept))
         world.schedule()
@@ -89,7 +89,7 @@ def test_less_important_work_is_no_reason_to_wait_unless_a_budget_keeps_it():
         assert bool(oracle.unplaced(world.state, ["a1"], world.now_ms)) == bool(found)
 
 
-def test_who_asks_for_a_gpu_waits_while_others_have_it():
+def test_gpu_request_may_be_pending_while_gpus_are_in_use():
     world = World()
     world.register("a1", gpus=Gpus(1, "x"))
     for name, asks, found in (("half", 500, True), ("whole", 1000, False), ("rest", 500, True), ("late", 500, False)):
@@ -98,7 +98,7 @@ def test_who_asks_for_a_gpu_waits_while_others_have_it():
         world.schedule()
 
 
-def test_cordons_selectors_and_taints_explain_what_waits():
+def test_cordons_selectors_and_taints_justify_pending_allocations():
     world = World("a1")
     world.cordon("a1")
     world.submit(job("web"))
@@ -117,7 +117,7 @@ def running(world):
     return key
 
 
-def test_a_process_that_nobody_knows_is_a_stray():
+def test_process_without_an_attempt_is_reported():
     world = World("a1")
     key = running(world)
     assert oracle.strays(world.state, {"a1": {key}}) == ""
@@ -130,23 +130,23 @@ class Program(msgspec.Struct):
     env: dict[str, str] = {}
 
 
-def test_what_runs_is_what_the_last_file_says():
+def test_processes_must_match_the_last_job_file():
     world = World("a1")
     key = running(world)
     file = {"command": ["/bin/sleep", "60"], "replicas": 1}
     assert asked.outdated(world.state, {"a1": {key: Program()}}, {"web": file}) == ""
-    assert "not as its file says" in asked.outdated(
+    assert "unlike its job file" in asked.outdated(
         world.state, {"a1": {key: Program()}}, {"web": file | {"env": {"V": "2"}}}
     )
-    assert "its file says 2" in asked.outdated(world.state, {}, {"web": file | {"replicas": 2}})
+    assert "its job file specifies 2" in asked.outdated(world.state, {}, {"web": file | {"replicas": 2}})
     surplus = {"a1": {key: Program(), ("default/web.1", key[1]): Program()}}
-    assert "its file wants 1" in asked.outdated(world.state, surplus, {"web": file})
+    assert "its job file specifies 1" in asked.outdated(world.state, surplus, {"web": file})
     assert asked.outdated(world.state, {"a1": {key: Program()}}, {}) == "", "nobody knows what was asked for last"
 
 
-def test_a_job_that_runs_by_the_clock_and_is_not_told_so_oversleeps():
+def test_missed_periodic_run_is_reported():
     world = World("a1")
-    world.submit(job("clock", kind="batch", timetable=Timetable("*/3 * * * * *", "UTC", "Forbid")))
+    world.submit(job("clock", kind="batch", cron=Timetable("*/3 * * * * *", "UTC", "Forbid")))
     files = {"clock": {"schedule": "*/3 * * * * *"}, "gone": {"schedule": "*/3 * * * * *"}, "web": {}}
     assert asked.overslept(world.state, files, world.now_ms + 4_000) == ""
     assert "every 3000 ms" in asked.overslept(world.state, files, world.now_ms + 6_000)
@@ -154,7 +154,7 @@ def test_a_job_that_runs_by_the_clock_and_is_not_told_so_oversleeps():
     assert asked.overslept(world.state, files, world.now_ms + 6_000) == ""
 
 
-def test_a_placement_that_never_starts_is_unfinished():
+def test_placement_that_never_starts_is_reported():
     world = World("a1")
     running(world)
     assert "still placed" in oracle.unfinished(world.state, ["a1"])
@@ -175,7 +175,7 @@ def test_a_service_that_could_move_is_not_left_on_a_drained_node():
     assert oracle.undrained(world.state) == ""
 
 
-def test_a_service_that_misses_one_on_a_lost_node_may_stay_on_a_drained_one():
+def test_service_with_an_allocation_on_a_lost_node_may_stay_on_a_drained_node():
     world = World("a1", "a2")
     world.submit(job("web", replicas=2, available_min=1))
     world.schedule()
@@ -189,7 +189,7 @@ def test_a_service_that_misses_one_on_a_lost_node_may_stay_on_a_drained_one():
     assert oracle.undrained(world.state) == ""
 
 
-def test_bookings_are_the_sum_of_live_attempts():
+def test_allocated_resources_equal_the_sum_of_live_attempts():
     world = World("a1")
     running(world)
     assert oracle.leaked(world.state) == ""
@@ -197,10 +197,10 @@ def test_bookings_are_the_sum_of_live_attempts():
     assert oracle.leaked(world.state) == "", "what runs still has what it was placed with"
     slot = world.state.books.nodes.slot_of["a1"]
     world.state.books.nodes.table.columns["used_cpu"][slot] = 900
-    assert "900 cpu_millicores booked" in oracle.leaked(world.state)
+    assert "900 cpu_millicores allocated" in oracle.leaked(world.state)
 
 
-def test_services_that_are_to_be_apart_do_not_share_a_node():
+def test_anti_affine_services_must_not_share_a_node():
     files = {name: {"labels": LOUD} for name in ("r1", "r2")} | {"web": {}}
     r1, r2, web = (("default/r1.0", 3), ("default/r2.0", 4), ("default/web.0", 5))
     assert asked.crowded({"a1": [r1, web], "a2": [r2]}, files) == ""
@@ -218,58 +218,58 @@ def test_services_that_are_to_be_apart_do_not_share_a_node():
         ({"tolerations": [{"operator": "Exists"}], "nodeSelector": {"skerry/node": "a1"}, "pool": "all"}, ""),
     ],
 )
-def test_nothing_runs_where_its_file_does_not_let_it(file, wrong):
+def test_processes_must_satisfy_their_node_constraints(file, wrong):
     nodes = {"a1": NodeShape(4_000, 1 << 30, {"zone": "east"}, (SPECIAL_TAINT,))}
     found = asked.misplaced({"a1": [("default/web.0", 3)]}, {"web": file}, nodes)
     assert wrong in found
     assert bool(found) == bool(wrong)
 
 
-def test_a_quota_for_one_explains_why_two_that_belong_together_wait():
+def test_quota_justifies_a_pending_gang():
     world = World("a1", "a2")
     world.submit(job("gang", replicas=2, gang=True))
-    assert "default/gang waits" in oracle.unplaced(world.state, ["a1", "a2"], world.now_ms)
+    assert "default/gang is pending" in oracle.unplaced(world.state, ["a1", "a2"], world.now_ms)
     world.apply(commands.SetNamespace("default", {"allocations": 1}, (), 0, world.now_ms))
     assert oracle.unplaced(world.state, ["a1", "a2"], world.now_ms) == ""
 
 
-def test_ports_that_are_taken_explain_what_waits():
+def test_port_conflicts_justify_pending_allocations():
     world = World("a1")
     world.submit(job("web", ports=(8080,)))
     world.schedule()
     world.submit(job("other", ports=(8080,)))
     assert oracle.unplaced(world.state, ["a1"], world.now_ms) == ""
     world.submit(job("third", ports=(8081,)))
-    assert "default/third waits" in oracle.unplaced(world.state, ["a1"], world.now_ms)
+    assert "default/third is pending" in oracle.unplaced(world.state, ["a1"], world.now_ms)
 
 
-def test_a_node_is_known_as_its_agent_and_its_operators_say():
+def test_node_record_must_match_agent_and_operator_requests():
     world = World("a1")
     assert asked.misknown(world.state, {"a1": 4000}, {}) == ""
-    assert "its agent says 2000" in asked.misknown(world.state, {"a1": 2000}, {})
+    assert "its agent has 2000" in asked.misknown(world.state, {"a1": 2000}, {})
     assert "not registered" in asked.misknown(world.state, {"a2": 2000}, {})
     calls = {
         kind: Call(0, kind, "a1", "op", "n1") for kind in ("cordon", "drain", "uncordon", "label", "taint", "untaint")
     }
     world.cordon("a1")
     assert asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["drain"], calls["cordon"]]}) == ""
-    assert "to uncordon it" in asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["cordon"], calls["uncordon"]]})
+    assert "was uncordon" in asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["cordon"], calls["uncordon"]]})
     assert "lost the label" in asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["label"]]})
-    assert "to taint it" in asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["untaint"], calls["taint"]]})
+    assert "was taint" in asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["untaint"], calls["taint"]]})
     assert asked.misknown(world.state, {"a1": 4000}, {"a1": [calls["taint"], calls["untaint"]]}) == ""
 
 
-def test_a_lock_is_not_kept_for_a_session_that_is_over():
+def test_closed_session_must_not_wait_for_a_lock():
     world = World("a1")
     first, second = (world.apply(commands.OpenSession(9_000, "me", world.now_ms)).session for _ in range(2))
     for session in (first, second):
         world.apply(commands.Once(session, 1, commands.AcquireLock("db", True, world.now_ms)))
     assert oracle.locked(world.state) == ""
     world.state.books.clients.forget(second)
-    assert f"kept for, the session {second}, which is over" in oracle.locked(world.state)
+    assert f"awaited by the closed session {second}" in oracle.locked(world.state)
 
 
-def test_what_waited_for_a_node_that_never_comes_back_goes_elsewhere():
+def test_allocations_must_leave_an_out_of_service_node():
     world = World("a1", "a2")
     world.submit(job("keeps"))
     world.schedule()
@@ -280,10 +280,10 @@ def test_what_waited_for_a_node_that_never_comes_back_goes_elsewhere():
     world.apply(commands.SetNodeTaints(node, (off,), (), world.now_ms))
     assert oracle.stranded(world.state) == "", "it waits for its turn"
     world.state.books.jobs.get("default/keeps").waiting.clear()
-    assert oracle.stranded(world.state) == f"default/keeps.0 waits for {node}, which never comes back"
+    assert oracle.stranded(world.state) == f"default/keeps.0 was not moved off {node}, which is out of service"
 
 
-def test_rules_between_workloads_explain_what_waits_and_nothing_else_does():
+def test_affinity_rules_justify_only_the_right_pending_allocations():
     web = {"topologyKey": "zone", "labelSelector": {"matchLabels": {"skerry/job": "web"}}}
     near, apart = ({"affinity": {kind: {REQUIRED: [web]}}} for kind in ("podAffinity", "podAntiAffinity"))
     even = {"topologySpreadConstraints": [{**web, "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}]}
@@ -323,10 +323,10 @@ def test_a_placement_against_a_rule_is_found_in_the_trace(tmp_path):
         fields = {"allocation": f"default/lone.{ordinal}", "epoch": epoch, "node": "a1", "index": index}
         made.emit("n1", "place", do=do, **fields)
     (failure,) = misjoined(made.trace(tmp_path), company)
-    assert "default/lone.2 was placed on a1 at index 6, though it has to be apart from default/lone" in failure.detail
+    assert "default/lone.2 was placed on a1 at index 6, though it has anti-affinity to default/lone" in failure.detail
 
 
-def test_a_removed_node_is_no_domain_until_it_registers_again(tmp_path):
+def test_removed_node_is_not_a_topology_domain_until_it_registers_again(tmp_path):
     rule = {"topologyKey": "zone", "maxSkew": 1, "whenUnsatisfiable": "DoNotSchedule"}
     files = {"default/even": {"topologySpreadConstraints": [rule | {"labelSelector": {"matchLabels": {}}}]}}
     company = Company(files, {name: {"zone": name, "skerry/pool": "default"} for name in ("a1", "a2")})
@@ -340,7 +340,7 @@ def test_a_removed_node_is_no_domain_until_it_registers_again(tmp_path):
     assert "at index 5" in failure.detail
 
 
-def test_a_follower_that_missed_a_change_or_was_told_twice_is_found(tmp_path):
+def test_missed_or_duplicated_watch_event_is_reported(tmp_path):
     made = TraceMaker()
     made.start("n1", "00000001")
     for index in (2, 3, 5):
@@ -350,4 +350,4 @@ def test_a_follower_that_missed_a_change_or_was_told_twice_is_found(tmp_path):
     assert missed(trace, [Stretch(0, 3, [two, three]), Stretch(2, 5, [three, five])]) == [], "there was a gap"
     for told in ([two, five], [two, three, three, five], [three, two, five], [two, three]):
         (failure,) = missed(trace, [Stretch(0, 5, told)])
-        assert failure.checker == "events-followed"
+        assert failure.checker == "watch-complete"

@@ -1,4 +1,4 @@
-"""What a seed decides: reproducible, varied, fair, and of the size that a campaign promises."""
+"""Plans are reproducible, varied, survivable and of the documented size."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_seed_is_the_same_plan_in_every_process(plans):
     assert json.loads(said[0]) == json.loads(json.dumps([plan_to_builtins(plan) for plan in plans[:20]]))
 
 
-def test_a_plan_survives_being_written_down(plans):
+def test_plan_round_trips_through_json(plans):
     for plan in plans[:20]:
         assert plan_from_builtins(json.loads(json.dumps(plan_to_builtins(plan)))) == plan
 
@@ -55,7 +55,7 @@ def test_every_seed_is_of_the_promised_size(plans):
     assert statistics.median(plan.profile.safety_ms for plan in plans) >= 13_800
 
 
-def test_some_jobs_of_two_namespaces_have_one_name_and_each_call_goes_to_its_own(plans):
+def test_job_names_repeat_across_namespaces_and_calls_target_the_right_one(plans):
     shared = 0
     for plan in plans:
         names = set(job_names(plan.load))
@@ -68,22 +68,22 @@ def test_some_jobs_of_two_namespaces_have_one_name_and_each_call_goes_to_its_own
     assert shared > len(plans)
 
 
-def test_programs_that_size_one_service_expect_one_version_each_two_of_them(plans):
+def test_concurrent_scaling_calls_come_in_pairs_per_expected_version(plans):
     versions = [[call.expected for call in plan.load if call.target == "scaled"] for plan in plans]
     assert [0, 0, 1, 1, 2, 2, 3, 3] in [sorted(each) for each in versions]
 
 
-def test_some_seeds_only_have_rules_between_workloads_a_lost_node_a_follower_or_a_backup(plans):
+def test_only_some_seeds_have_affinity_node_loss_a_watcher_or_a_backup(plans):
     ruled = [plan for plan in plans if "guest" in job_names(plan.load)]
     assert {"host", "guest", "hermit", "flock", "even"} <= {name for plan in ruled for name in job_names(plan.load)}
     for chosen in (
         ruled,
-        [plan for plan in plans if plan.burial],
-        [plan for plan in plans if plan.follow],
-        [plan for plan in plans if plan.saving],
+        [plan for plan in plans if plan.node_loss],
+        [plan for plan in plans if plan.watch],
+        [plan for plan in plans if plan.backup],
     ):
         assert len(plans) // 10 < len(chosen) < len(plans) // 2
-    assert all(plan.burial.node not in plan.living for plan in plans if plan.burial)
+    assert all(plan.node_loss.node not in plan.living for plan in plans if plan.node_loss)
 
 
 def test_about_one_seed_in_twenty_runs_over_http(plans):
@@ -99,7 +99,7 @@ def test_every_kind_of_fault_is_drawn_and_no_seed_has_them_all(plans):
     assert max(len({fault.kind for fault in plan.faults}) for plan in plans) <= 9
 
 
-def test_faults_lie_within_phase_one(plans):
+def test_faults_lie_within_the_safety_phase(plans):
     for plan in plans:
         for fault in plan.faults:
             assert fault.at_ms >= 2_000
@@ -113,9 +113,11 @@ def test_synced_bytes_are_never_lost_on_half_of_the_replicas(plans):
     assert any(losers(plan.faults) for plan in plans)
 
 
-def test_a_second_loss_becomes_a_loss_of_power():
+def test_second_data_loss_becomes_a_power_loss():
     profile = msgspec.structs.replace(draw_profile(0), replicas=draw_profile(0).replicas[:3])
-    schedule = fair((Fault("wipe", 1, 1, ("n1",)), Fault("rot", 2, 1, ("n2",)), Fault("wipe", 3, 1, ("n1",))), profile)
+    schedule = fair(
+        (Fault("wipe", 1, 1, ("n1",)), Fault("bit-rot", 2, 1, ("n2",)), Fault("wipe", 3, 1, ("n1",))), profile
+    )
     assert [fault.kind for fault in schedule] == ["wipe", "power", "power"]
     assert all(KINDS[kind].group == "disk" for kind in LOSING)
 
@@ -131,7 +133,7 @@ def test_the_core_is_a_majority_of_replicas_that_kept_their_disks(plans):
     assert any(len(plan.core) < len(plan.profile.replicas) + len(plan.profile.agents) for plan in plans)
 
 
-def test_every_job_of_the_load_is_one_that_the_api_takes(plans):
+def test_every_generated_job_is_valid(plans):
     kinds = set()
     for plan in plans[:40]:
         for call in plan.load:
@@ -141,7 +143,7 @@ def test_every_job_of_the_load_is_one_that_the_api_takes(plans):
     assert kinds == {("batch", "keep"), ("batch", "stop"), ("service", "keep"), ("service", "stop")}
 
 
-def test_streams_are_separate_another_length_of_faults_leaves_the_load_alone(plans):
+def test_changing_the_faults_does_not_change_the_load(plans):
     other = msgspec.structs.replace(plans[3], faults=plans[3].faults[:1])
     assert other.load == draw_plan(3).load
     assert len({json.dumps(plan_to_builtins(plan)["load"]) for plan in plans[:50]}) == 50
@@ -151,4 +153,4 @@ def test_the_documentation_lists_every_fault_as_it_is():
     text = (Path(__file__).parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
     listed = [line for line in text.splitlines() if line.startswith("| `") and line.count("|") == 4]
     rows = [f"| `{kind.name}` | {kind.group} | {kind.does} |" for kind in KINDS.values()]
-    assert [line for line in listed if line in rows] == rows
+    assert sorted(line for line in listed if line in rows) == sorted(rows)

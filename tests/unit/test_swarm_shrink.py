@@ -1,4 +1,4 @@
-"""Delta debugging: what it keeps still fails, and little else is kept."""
+"""Delta debugging returns a small input that still fails."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from chaos.sim.swarm.shrink import shrink
 
 
 @given(st.sets(st.integers(0, 19), min_size=1, max_size=3))
-def test_exactly_the_guilty_are_left(guilty):
+def test_only_the_items_that_cause_the_failure_remain(guilty):
     trials = []
 
     def fails(items):
@@ -24,11 +24,11 @@ def test_order_is_kept():
     assert shrink("abcdefgh", lambda items: {"c", "g"} <= set(items)) == ("c", "g")
 
 
-def test_nothing_is_left_of_what_fails_without_anything():
+def test_unconditional_failure_shrinks_to_empty():
     assert shrink((1, 2, 3), lambda items: True) == ()
 
 
-def test_after_its_trials_the_smallest_found_so_far_is_returned():
+def test_smallest_input_so_far_is_returned_when_trials_run_out():
     seen = []
 
     def fails(items):

@@ -1,4 +1,4 @@
-"""From faults to links: who is cut off from whom."""
+"""The links that each network fault affects."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ def test_a_partition_cuts_both_ways_and_nothing_within_a_half():
     assert links("partition", ("n1", "a1"), ("n2",)) == {("n1", "n2"), ("n2", "n1"), ("a1", "n2"), ("n2", "a1")}
 
 
-def test_a_one_way_partition_leaves_the_second_half_heard():
+def test_one_way_partition_leaves_the_reverse_direction_open():
     assert links("one-way-partition", ("n1",), ("n2", "n3")) == {("n1", "n2"), ("n1", "n3")}
 
 
-def test_a_deaf_machine_is_heard_and_a_mute_one_hears():
+def test_drop_inbound_and_drop_outbound_cut_one_direction_each():
     everybody = {*REPLICAS, *AGENTS}
-    assert links("deaf", ("n1",)) == {(each, "n1") for each in everybody - {"n1"}}
-    assert links("mute", ("n1",)) == {("n1", each) for each in everybody - {"n1"}}
-    assert links("isolate", ("n1",)) == links("deaf", ("n1",)) | links("mute", ("n1",))
+    assert links("drop-inbound", ("n1",)) == {(each, "n1") for each in everybody - {"n1"}}
+    assert links("drop-outbound", ("n1",)) == {("n1", each) for each in everybody - {"n1"}}
+    assert links("isolate", ("n1",)) == links("drop-inbound", ("n1",)) | links("drop-outbound", ("n1",))
 
 
-def test_in_a_ring_of_five_everybody_hears_two_and_is_in_a_majority_of_its_own():
+def test_ring_of_five_gives_each_replica_a_different_majority():
     cut = links("ring", REPLICAS)
     for name in REPLICAS:
         assert len({target for source, target in cut if source == name}) == 2
@@ -37,15 +37,15 @@ def test_in_a_ring_of_five_everybody_hears_two_and_is_in_a_majority_of_its_own()
     assert ("n5", "n1") not in cut
 
 
-def test_bad_links_of_some_machines_are_bad_between_them_too():
+def test_link_degradation_also_applies_between_the_affected_machines():
     hit = links("loss", ("n1", "n2"))
     assert ("n1", "n2") in hit
     assert ("n3", "n1") in hit
     assert ("n3", "n4") not in hit
 
 
-def test_a_herd_is_all_agents_and_all_replicas():
-    assert links("herd", AGENTS) == {pair for a in AGENTS for n in REPLICAS for pair in ((a, n), (n, a))}
+def test_isolate_agents_cuts_every_agent_from_every_replica():
+    assert links("isolate-agents", AGENTS) == {pair for a in AGENTS for n in REPLICAS for pair in ((a, n), (n, a))}
 
 
 def test_every_network_fault_hits_links_and_no_other_does():
@@ -54,7 +54,7 @@ def test_every_network_fault_hits_links_and_no_other_does():
         assert bool(hit) == (kind.group == "network"), kind.name
 
 
-def test_the_leader_is_who_leads_when_the_fault_fires():
+def test_leader_role_is_resolved_at_injection_time():
     fault = Fault("kill", 0, 1, ("leader",))
     assert resolved(fault, "n2", REPLICAS).nodes == ("n2",)
     assert resolved(fault, None, REPLICAS).nodes == ("n1",), "without one somebody is hit all the same"
@@ -80,7 +80,7 @@ class _Trace:
         self.told.append((kind, fields))
 
 
-def test_a_fault_of_links_is_told_with_its_links():
+def test_network_fault_is_traced_with_its_links():
     """The page and the story of a simulated run have nothing else to know a partition by."""
     trace = _Trace()
     Injector(_Stage(), trace, None).fire(0, Fault("one-way-partition", 0, 1, ("n1", "a1"), ("n2", "a2")))

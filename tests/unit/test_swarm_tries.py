@@ -1,4 +1,4 @@
-"""How often and how soon what ended is tried again: right as the state does it, and noticed where a bug does not."""
+"""The restart oracle accepts the real state machine and detects injected bugs."""
 
 from __future__ import annotations
 
@@ -50,21 +50,21 @@ def campaign() -> list[str]:
     return [wrong for seed in range(20) if (wrong := lived(seed))]
 
 
-def test_what_is_tried_again_is_what_the_job_says() -> None:
+def test_restarts_follow_the_job_spec() -> None:
     assert campaign() == []
 
 
-def test_a_retry_without_a_pause_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_without_backoff_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluations, "backoff_ms", lambda streak: 0)
-    assert any("ms after its end" in wrong for wrong in campaign())
+    assert any("before its backoff" in wrong for wrong in campaign())
 
 
-def test_a_count_that_begins_anew_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignored_backoff_limit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluations, "starts_again", lambda policy, ended, failures, limit: policy != "Never")
-    assert any("was tried again after" in wrong or "waits again" in wrong for wrong in campaign())
+    assert any("was restarted after" in wrong or "is pending a restart" in wrong for wrong in campaign())
 
 
-def test_who_is_given_up_too_early_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_giving_up_too_early_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     count = books.Books._count_end
 
     def twice(self: books.Books, row: int, ended: object, time_ms: int) -> None:
@@ -72,4 +72,4 @@ def test_who_is_given_up_too_early_is_noticed(monkeypatch: pytest.MonkeyPatch) -
         self.attempts.failures[row] += 1
 
     monkeypatch.setattr(books.Books, "_count_end", twice)
-    assert any("is not tried again" in wrong for wrong in campaign())
+    assert any("was not restarted" in wrong for wrong in campaign())

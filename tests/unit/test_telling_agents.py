@@ -1,4 +1,4 @@
-"""What agents are told: news alone, cut into frames."""
+"""Desired-state messages: deltas and splitting into frames."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ STOP = StopOrder("default/old.0", 3, 9)
 
 @pytest.mark.parametrize("since", [0, 7])
 @pytest.mark.parametrize("bytes_max", [1, 100, 300, 1 << 20])
-def test_frames_hold_the_set_in_order_and_only_the_last_says_so(monkeypatch, bytes_max, since):
+def test_frames_keep_their_order_and_all_but_the_last_set_more(monkeypatch, bytes_max, since):
     monkeypatch.setattr(telling, "DESIRED_BYTES_MAX", bytes_max)
     cut = list(frames(Desired(0, 20, SET, (STOP,), since=since)))
     assert tuple(item for frame in cut for item in frame.assignments) == SET
@@ -37,7 +37,7 @@ def test_an_empty_set_is_one_frame():
     assert list(frames(empty)) == [empty]
 
 
-def test_only_what_is_new_is_told():
+def test_only_changes_are_sent():
     world = World("a1")
     world.submit(job(replicas=3))
     world.schedule()
@@ -72,7 +72,7 @@ def test_only_what_is_new_is_told():
     assert (over.assignments, over.stops, len(over.gone)) == ((), (), 1)
 
 
-def test_an_attempt_in_the_row_of_an_earlier_one_is_another():
+def test_reused_row_is_a_new_attempt():
     world = World("a1")
     world.submit(job(replicas=1))
     world.schedule()

@@ -1,4 +1,4 @@
-"""Jobs that run by the clock: what a schedule means, and what a run does to a job."""
+"""Periodic jobs: cron evaluation, runs and clock changes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from structlog import get_logger
 
 from scheduler import timekeeper
 from scheduler.commands import Run, StartRuns, SubmitJob, decode
-from scheduler.engine import draft
+from scheduler.engine.drafts import draft
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import resolve_object
@@ -49,7 +49,7 @@ def at(text: str) -> int:
         ("0 0 29 2 *", "UTC", "2026-03-01T00:00", "2028-02-29T00:00"),
     ],
 )
-def test_the_next_moment(schedule: str, zone: str, after: str, comes: str) -> None:
+def test_next_run_time(schedule: str, zone: str, after: str, comes: str) -> None:
     timetable = Timetable(schedule, zone)
     assert next_ms(timetable, at(after)) == at(comes)
     assert last_ms(timetable, at(comes)) == at(comes)
@@ -63,13 +63,13 @@ def test_the_next_moment(schedule: str, zone: str, after: str, comes: str) -> No
         ({"schedule": "* * *"}, "schedule", "wrong number of fields"),
         ({"schedule": "0 0 30 2 *"}, "schedule", "bad day-of-month"),
         ({"kind": "service"}, "schedule", "runs all the time"),
-        ({"timeZone": "Europe/Atlantis"}, "timeZone", "not known"),
-        ({"timeZone": "../../etc/passwd"}, "timeZone", "not known"),
-        ({"schedule": None, "timeZone": "UTC"}, "timeZone", "with a schedule alone"),
+        ({"timeZone": "Europe/Atlantis"}, "timeZone", "not a known"),
+        ({"timeZone": "../../etc/passwd"}, "timeZone", "not a known"),
+        ({"schedule": None, "timeZone": "UTC"}, "timeZone", "requires a schedule"),
         ({"concurrencyPolicy": "Allow"}, "concurrencyPolicy", "invalid enum value"),
     ],
 )
-def test_what_is_no_timetable(changes: dict[str, Any], field: str, why: str) -> None:
+def test_invalid_schedule_is_rejected(changes: dict[str, Any], field: str, why: str) -> None:
     with pytest.raises(JobFileError) as refused:
         resolve_object({**NIGHTLY, **changes})
     assert refused.value.details["field"] == field
@@ -77,7 +77,7 @@ def test_what_is_no_timetable(changes: dict[str, Any], field: str, why: str) -> 
     assert refused.value.hint
 
 
-def test_a_zone_within_the_schedule_is_shown_its_place() -> None:
+def test_zone_inside_the_schedule_hints_at_the_time_zone_field() -> None:
     with pytest.raises(JobFileError) as refused:
         resolve_object({**NIGHTLY, "schedule": "CRON_TZ=UTC 30 2 * * *"})
     assert refused.value.hint == "name the zone in timeZone"
@@ -118,11 +118,11 @@ class Clocked(World):
 
 def clocked(**changes: Any) -> Clocked:
     world = Clocked("a1", "a2")
-    world.submit(job(kind="batch", timetable=changes.pop("timetable", MINUTELY), **changes))
+    world.submit(job(kind="batch", cron=changes.pop("cron", MINUTELY), **changes))
     return world
 
 
-def test_a_job_runs_when_its_time_comes_and_again_the_next_time() -> None:
+def test_job_runs_at_each_scheduled_time() -> None:
     world = clocked(replicas=2)
     assert world.word() == "scheduled"
     assert not world.schedule().placed
@@ -137,17 +137,17 @@ def test_a_job_runs_when_its_time_comes_and_again_the_next_time() -> None:
         assert not world.schedule().placed
 
 
-def test_a_job_that_awaits_its_time_says_when_that_is() -> None:
+def test_idle_periodic_job_shows_its_next_run() -> None:
     world = clocked()
     world.now_ms = at("2026-03-01T02:30:01")
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
-    assert found["reason"].startswith("it waits for its time, * * * * * (UTC); 0 of 1 allocations run")
-    told = rehearse(world.state.freeze(), SubmitJob(job(kind="batch", timetable=MINUTELY), "plan", -1, world.now_ms))
+    assert found["reason"].startswith("waiting for its next run, * * * * * (UTC); 0 of 1 allocations run")
+    told = rehearse(world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms))
     assert told["next_run_ms"] == at("2026-03-01T02:31")
 
 
-def test_a_run_that_is_due_while_the_last_one_goes_on() -> None:
+def test_forbid_skips_a_run_while_the_previous_is_active() -> None:
     world = clocked()
     world.minute()
     assert world.minute() == ["run-left-out"], "the last one waits for its place"
@@ -160,8 +160,8 @@ def test_a_run_that_is_due_while_the_last_one_goes_on() -> None:
     assert world.minute() == ["run"]
 
 
-def test_a_run_may_end_the_last_one_first() -> None:
-    world = clocked(timetable=Timetable("* * * * *", "UTC", "Replace"))
+def test_replace_stops_the_previous_run_first() -> None:
+    world = clocked(cron=Timetable("* * * * *", "UTC", "Replace"))
     world.minute()
     world.schedule()
     world.runs("default/web.0")
@@ -181,19 +181,19 @@ def test_each_run_has_its_own_failures() -> None:
         assert not world.schedule().placed
 
 
-def test_the_same_moment_starts_nothing_twice() -> None:
+def test_same_scheduled_time_starts_only_one_run() -> None:
     world = clocked()
     world.minute()
     repeated = StartRuns((Run("default/web", 1, world.now_ms),), world.now_ms)
     assert world.apply(repeated).changes == ()
 
 
-def test_a_changed_job_ends_nothing_and_counts_from_the_next_run_on() -> None:
+def test_job_update_takes_effect_at_the_next_run() -> None:
     world = clocked()
     world.minute()
     world.schedule()
     world.runs("default/web.0")
-    world.submit(job(kind="batch", timetable=MINUTELY, replicas=2, env={"A": "2"}))
+    world.submit(job(kind="batch", cron=MINUTELY, replicas=2, env={"A": "2"}))
     assert world.state.desired_for("a1")[1] == world.state.desired_for("a2")[1] == ()
     assert world.state.job("default/web")["last_run_ms"] == world.now_ms  # type: ignore[index]
     assert not world.schedule().placed
@@ -203,27 +203,27 @@ def test_a_changed_job_ends_nothing_and_counts_from_the_next_run_on() -> None:
     assert len(world.schedule().placed) == 2
 
 
-def test_another_schedule_stops_nothing_stands_in_the_history_and_can_be_taken_back() -> None:
+def test_schedule_change_is_a_revision_that_stops_nothing_and_can_be_rolled_back() -> None:
     world = clocked()
     world.minute()
     world.schedule()
     world.runs("default/web.0")
-    world.submit(job(kind="batch", timetable=Timetable("0 9 * * *")))
+    world.submit(job(kind="batch", cron=Timetable("0 9 * * *")))
     assert world.state_of("default/web.0") == "running"
     newest, first = world.state.history("default/web") or ()
     assert newest["changes"] == [{"field": "schedule", "before": "* * * * *", "after": "0 9 * * *"}]
     assert (newest["version"], first["version"]) == (2, 1)
     before = world.state.revision("default/web", None)
-    assert before == job(kind="batch", timetable=MINUTELY)
-    world.submit(job(kind="batch", timetable=MINUTELY, command=("/bin/other",)))
+    assert before == job(kind="batch", cron=MINUTELY)
+    world.submit(job(kind="batch", cron=MINUTELY, command=("/bin/other",)))
     ((runs,), _) = world.state.desired_for(world.shown("default/web.0")["node"])
     assert runs.workload.command == job().workload.command, "it ends as what it began as"
     world.stop()
-    world.submit(job(kind="batch", timetable=Timetable("0 9 * * *"), command=("/bin/other",)))
+    world.submit(job(kind="batch", cron=Timetable("0 9 * * *"), command=("/bin/other",)))
     assert [told["version"] for told in world.state.history("default/web") or ()] == [4, 3, 2, 1]
 
 
-def test_a_job_still_awaits_its_time_after_a_snapshot() -> None:
+def test_job_still_waits_for_its_run_after_a_snapshot() -> None:
     world, copy = clocked(), State()
     frozen = world.state.freeze()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
@@ -234,15 +234,15 @@ def test_a_job_still_awaits_its_time_after_a_snapshot() -> None:
 def test_another_schedule_counts_from_when_it_was_submitted() -> None:
     world = Clocked("a1")
     world.now_ms = at("2026-03-01T01:00")
-    world.submit(job(kind="batch", timetable=Timetable("0 9 * * *")))
+    world.submit(job(kind="batch", cron=Timetable("0 9 * * *")))
     world.now_ms = at("2026-03-01T08:00")
-    world.submit(job(kind="batch", timetable=Timetable("0 7 * * *")))
+    world.submit(job(kind="batch", cron=Timetable("0 7 * * *")))
     assert world.leader_looks() == []
     world.now_ms = at("2026-03-02T07:00")
     assert world.leader_looks() == [world.now_ms]
 
 
-def test_of_all_runs_that_were_missed_the_last_one_alone_is_made_up_for() -> None:
+def test_only_the_last_missed_run_is_started() -> None:
     world = clocked()
     world.now_ms += 100 * MINUTE_MS
     last = world.now_ms - world.now_ms % MINUTE_MS
@@ -269,12 +269,12 @@ def test_a_job_that_ran_does_not_run_again_without_its_schedule() -> None:
     assert world.word() == "complete"
 
 
-def test_a_service_that_is_to_run_by_the_clock_ends_first() -> None:
+def test_service_changed_to_a_periodic_job_is_stopped_first() -> None:
     world = Clocked("a1")
     world.submit(job(kind="service"))
     world.schedule()
     world.runs("default/web.0")
-    world.submit(job(kind="batch", timetable=MINUTELY))
+    world.submit(job(kind="batch", cron=MINUTELY))
     assert len(world.state.desired_for("a1")[1]) == 1
     world.ends("default/web.0", BAD)
     assert world.word() == "scheduled"
@@ -282,24 +282,24 @@ def test_a_service_that_is_to_run_by_the_clock_ends_first() -> None:
 
 
 @pytest.mark.parametrize("change", [{"priority": 1}, {"cpu_millicores": 100}])
-def test_a_run_that_cannot_be_placed_goes_on_by_the_changed_file(change: dict[str, int]) -> None:
+def test_pending_run_uses_the_updated_job(change: dict[str, int]) -> None:
     world = clocked(replicas=2, cpu_millicores=10**6)
     world.minute()
     assert not world.schedule().placed
-    world.submit(job(kind="batch", timetable=MINUTELY, replicas=2, **({"cpu_millicores": 10**6} | change)))
+    world.submit(job(kind="batch", cron=MINUTELY, replicas=2, **({"cpu_millicores": 10**6} | change)))
     assert world.word() == "pending"
     assert len(world.schedule().placed) == (2 if "cpu_millicores" in change else 0)
 
 
 @pytest.mark.parametrize("placed", [0, 1])
-def test_what_waits_after_a_change_is_the_same_from_a_snapshot(placed: int) -> None:
+def test_pending_allocations_after_an_update_survive_a_snapshot(placed: int) -> None:
     world = clocked(replicas=2, ports=(80,))
     if placed:
         world.submit(job("other", ports=(80,)))
         world.schedule()
     world.minute()
     assert len(world.schedule().placed if placed else ()) == placed
-    world.submit(job(kind="batch", timetable=Timetable("*/5 * * * *"), replicas=2, ports=(80,), priority=1))
+    world.submit(job(kind="batch", cron=Timetable("*/5 * * * *"), replicas=2, ports=(80,), priority=1))
     frozen, copy = world.state.freeze(), State()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
     waiting = [len(state.books.jobs.by_id["default/web"].waiting) for state in (world.state, copy)]
@@ -322,10 +322,10 @@ def test_a_scheduled_job_is_never_collected_and_outlives_a_snapshot() -> None:
     assert not world.state.books.jobs.timed
 
 
-async def test_only_jobs_that_were_changed_are_worked_out_anew_and_a_few_at_a_time() -> None:
+async def test_only_changed_jobs_are_recomputed_and_in_batches() -> None:
     world, count = World("a1"), 3 * AT_ONCE
     for number in range(count):
-        world.submit(job(f"j{number}", kind="batch", timetable=MINUTELY))
+        world.submit(job(f"j{number}", kind="batch", cron=MINUTELY))
     consensus: Any = None
     keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
 
@@ -343,7 +343,7 @@ async def test_only_jobs_that_were_changed_are_worked_out_anew_and_a_few_at_a_ti
         world.submit(job("plain"))
         await goes_on()
         assert asked.call_count == count
-        world.submit(job("j1", kind="batch", timetable=MINUTELY, replicas=2))
+        world.submit(job("j1", kind="batch", cron=MINUTELY, replicas=2))
         await goes_on()
         assert asked.call_count == count + 1
         task.cancel()
@@ -422,7 +422,7 @@ def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list
 def scheduled(schedule: str) -> World:
     world = World("a1")
     world.now_ms = at("2027-10-31T00:55")  # five minutes before the repeated hour
-    world.submit(job(kind="batch", timetable=Timetable(schedule, "Europe/Zurich", "Replace")))
+    world.submit(job(kind="batch", cron=Timetable(schedule, "Europe/Zurich", "Replace")))
     return world
 
 

@@ -1,4 +1,4 @@
-"""What a fault touches, parts, and takes away of what is promised."""
+"""Fault intervals: which nodes they affect or separate, and which guarantees they void."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def one(kind: str, target: str, **more: Any) -> Affliction:
     return found
 
 
-def test_a_heal_ends_its_own_fault_and_one_that_was_never_told_ends_none() -> None:
+def test_heal_ends_only_its_own_fault() -> None:
     first, second = afflictions(Trace([fault(10, "f", "isolate", "n1"), fault(20, "g", "kill", "n2"), heal(30, "f")]))
     assert (first.since_s, first.until_s, second.until_s) == (0.01, 0.03, FOREVER)
     assert (first.overlaps(0.03, 9), first.overlaps(0.031, 9)) == (True, False)
     assert (first.lasts_through(0.01, 0.03), first.lasts_through(0.01, 0.04)) == (True, False)
 
 
-def test_links_are_cut_and_mended_one_after_the_other() -> None:
+def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
     """A round that got through while a partition was being made is no proof against anybody."""
     mended = heal(900, "f")
     mended.f["args"] = {"whole_ms": 500, "healing_ms": 100}
@@ -46,7 +46,7 @@ def test_links_are_cut_and_mended_one_after_the_other() -> None:
     ("affliction", "apart", "together"),
     [
         (one("isolate", "n1"), ("n1", "n2"), ("n2", "n3")),
-        (one("deaf", "n1"), ("n2", "n1"), ("n2", "n3")),
+        (one("drop-inbound", "n1"), ("n2", "n1"), ("n2", "n3")),
         (one("kill", "n1,n2"), ("n2", "n3"), ("n1", "n2")),
         (one("partition", "n1,n2", groups=[["n1", "n2"], ["n3"]]), ("n1", "n3"), ("n1", "n2")),
         (one("cut", "n1", fault="one-way-partition", groups=[["n1"], ["n2"]]), ("n2", "n1"), ("n1", "n3")),
@@ -55,14 +55,14 @@ def test_links_are_cut_and_mended_one_after_the_other() -> None:
         (one("delay", "n1"), None, ("n1", "n2")),
     ],
 )
-def test_who_certainly_gets_no_answer(
+def test_which_nodes_a_fault_separates(
     affliction: Affliction, apart: tuple[str, str] | None, together: tuple[str, str]
 ) -> None:
     assert apart is None or affliction.parts(*apart)
     assert not affliction.parts(*together)
 
 
-def test_a_finer_word_counts_and_a_stopped_process_is_no_stopped_machine() -> None:
+def test_specific_fault_name_wins_and_sigstop_is_not_a_machine_pause() -> None:
     assert one("kill", "a1", fault="power-agent").kind == "power-agent"
     assert one("pause", "a1", by={"rule": "SIGSTOP"}).kind == "stopped-process"
     for kind, by, wanted in (("pause", "simulator", True), ("pause", "SIGSTOP", False), ("kill", "simulator", False)):
@@ -77,7 +77,7 @@ def run(at_ms: int, node: str, do: str, epoch: int) -> Event:
     return Event(at_ms << 16, node, "box", at_ms, at_ms / 1000, "run", fields)
 
 
-def test_two_at_once_are_undecided_beyond_the_promise_and_a_violation_within_it() -> None:
+def test_double_run_is_unknown_under_a_timing_fault_and_a_violation_otherwise() -> None:
     twice = [
         run(100, "a1", "start", 4),
         run(200, "a2", "start", 9),
@@ -87,6 +87,6 @@ def test_two_at_once_are_undecided_beyond_the_promise_and_a_violation_within_it(
     assert at_most_one_process(Trace(twice)).ok is False
     paused = [*twice, fault(120, "f", "pause", "a1"), heal(250, "f")]
     found = at_most_one_process(Trace(paused))
-    assert (found.ok, "beyond what is promised" in found.detail) == (None, True)
+    assert (found.ok, "voids the guarantee" in found.detail) == (None, True)
     for harmless in (fault(120, "f", "pause", "a1", by={"rule": "SIGSTOP"}), fault(120, "f", "kill", "a1")):
         assert at_most_one_process(Trace([*twice, harmless])).ok is False

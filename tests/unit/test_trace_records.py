@@ -1,4 +1,4 @@
-"""A trace from tracers' memory is the trace that their files would give."""
+"""A trace built from in-memory records equals the trace read from files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_memory_and_files_give_the_same_order_and_the_same_findings(tmp_path: Pa
     assert check_trace(from_memory) == check_trace(from_files)
 
 
-def test_a_sink_that_outlives_its_processes_misses_nothing(tmp_path: Path) -> None:
+def test_in_memory_records_are_lossless(tmp_path: Path) -> None:
     lives = records(good_run())
     killed = next(life for life in lives if life[0] == "n3")
     just_before = trace_of(lives, whole=False).lives[killed].last_hlc + 1
@@ -49,7 +49,7 @@ class _Falling(Rule):
         self._last = event
 
 
-def test_a_watched_rule_speaks_at_the_event_that_breaks_it_and_a_walk_agrees() -> None:
+def test_live_checker_reports_at_the_violating_event_and_agrees_with_a_full_pass() -> None:
     events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"x": x}) for i, (kind, x) in enumerate(
         [("number", 1), ("other", 0), ("number", 3), ("number", 2), ("number", 5)], 1)]  # fmt: skip
     watch = Watch([_Falling])
@@ -61,6 +61,6 @@ def test_a_watched_rule_speaks_at_the_event_that_breaks_it_and_a_walk_agrees() -
 
 
 @given(numbers=st.lists(st.integers(1, 6), min_size=1, max_size=6).map(sorted))
-def test_a_life_is_complete_when_each_of_its_events_is_there_once(numbers: list[int]) -> None:
+def test_incarnation_is_complete_when_each_event_appears_once(numbers: list[int]) -> None:
     trace = Trace([Event(at, "n1", "1", number, 0.0, "role", {}) for at, number in enumerate(numbers)])
     assert trace_complete(trace).ok == (numbers == list(range(1, len(numbers) + 1)))

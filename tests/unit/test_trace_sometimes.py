@@ -1,4 +1,4 @@
-"""Every situation is counted where it is, and nowhere else."""
+"""Every coverage point is counted when it occurs, and only then."""
 
 from __future__ import annotations
 
@@ -47,11 +47,11 @@ HAS_TWO: Told = ("n1", "node", {"do": "register", "node": "a1", "capacity": {"cp
 REACHED: dict[str, list[Told]] = {
     "leader-changed": [LEADS, follows("x"), LEADS_TOO],
     "elected-under-partition": [LEADS, follows("x"), CUT, LEADS_TOO, HEAL],
-    "two-leaders-at-a-time": [LEADS, LEADS_TOO, ALIVE],
-    "leader-gave-up": [LEADS, follows("no majority answered within the election timeout (check-quorum)")],
-    "leader-hung-on-its-disk": [LEADS, follows("its own write hangs longer than the election timeout")],
-    "leader-handed-over": [("n2", "recv", {"type": "timeout-now", "fr": "n1"})],
-    "vote-refused": [follows("a majority refused its vote")],
+    "stale-leader-overlap": [LEADS, LEADS_TOO, ALIVE],
+    "leader-lost-quorum": [LEADS, follows("no majority answered within the election timeout (check-quorum)")],
+    "leader-disk-stalled": [LEADS, follows("its own write hangs longer than the election timeout")],
+    "leadership-transferred": [("n2", "recv", {"type": "timeout-now", "fr": "n1"})],
+    "vote-rejected": [follows("a majority refused its vote")],
     "entry-overwritten": [append(1, 5), append(4, 6)],
     "snapshot-written": [("n1", "disk", {"op": "snapshot-write", "index": 4})],
     "snapshot-installed": [append(4, 4, snapshot=4, recovered=True)],
@@ -59,35 +59,35 @@ REACHED: dict[str, list[Told]] = {
     "replica-restarted": [("n1", "store", {"id": "s", "index": 4})],
     "store-retired": [("n1", "note", {"text": "store 123 is damaged; goes on empty"})],
     "learner-caught-up": [("n1", "note", {"text": "configuration 4", "voters": {"n1": "a"}, "learners": {"n2": "b"}})],
-    "append-refused": [("n1", "recv", {"type": "append-reply", "accepted": False})],
+    "append-rejected": [("n1", "recv", {"type": "append-reply", "accepted": False})],
     "message-dropped": [("n1", "drop", {"why": "down"})],
     "write-during-partition": [CUT, op("submit", "ok"), HEAL],
     "read-during-partition": [CUT, op("read", "ok"), HEAL],
     "unknown-outcome": [op("submit", "info")],
-    "request-asked-again": [op("submit", "ok"), op("submit", "ok")],
-    "plan-refused": [place("refuse", "a1", 3)],
-    "work-displaced": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"]})],
-    "work-moved": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"], "moved_to": "a2"})],
-    "work-evicted": [("n1", "node", {"do": "marks", "node": "a1", "evicted": ["default/j.0"]})],
-    "budget-used-up-by-another": [("n1", "place", {"do": "refuse", "why": "budget-used-up: default/j"})],
-    "owners-changed": [("n1", "shard", {"epoch": 1}), ("n1", "shard", {"epoch": 2})],
+    "request-retried": [op("submit", "ok"), op("submit", "ok")],
+    "plan-rejected": [place("refuse", "a1", 3)],
+    "allocation-preempted": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"]})],
+    "allocation-moved": [("n1", "preempt", {"job": "default/j", "victims": ["default/k.0"], "moved_to": "a2"})],
+    "allocation-evicted": [("n1", "node", {"do": "marks", "node": "a1", "evicted": ["default/j.0"]})],
+    "disruption-budget-conflict": [("n1", "place", {"do": "refuse", "why": "budget-used-up: default/j"})],
+    "shard-owners-changed": [("n1", "shard", {"epoch": 1}), ("n1", "shard", {"epoch": 2})],
     "node-lost": [("n1", "lease", {"do": "lost", "node": "a1"})],
-    "loss-paused": [("n1", "lease", {"do": "storm"})],
+    "node-loss-rate-limited": [("n1", "lease", {"do": "storm"})],
     "lease-expired": [("a1", "lease", {"do": "expire"})],
-    "stopped-by-its-lease": [run("fenced")],
-    "renewal-refused": [("n1", "lease", {"do": "refused"})],
+    "workload-fenced": [run("fenced")],
+    "renewal-rejected": [("n1", "lease", {"do": "refused"})],
     "placed-elsewhere": [place("bind", "a1", 3), place("release", "a1", 3), place("bind", "a2", 4)],
-    "version-moved-on": [("c", "op", {"op": "submit", "ph": "fail", "code": "version-conflict"})],
+    "version-conflict-seen": [("c", "op", {"op": "submit", "ph": "fail", "code": "version-conflict"})],
     "job-collected": [("n1", "job", {"do": "collect", "job": "default/j"})],
-    "ran-by-the-clock": [("n1", "roll", {"index": 4, "phase": "run", "due_ms": 1_000})],
-    "gpu-taken": [("n1", "place", {"do": "bind", "index": 4, "gpus": {"devices": [0], "thousandths": 500}})],
-    "rollout-went-on": [("n1", "roll", {"index": 4, "phase": "rolling", "replaced": [0]})],
+    "cron-run-started": [("n1", "roll", {"index": 4, "phase": "run", "due_ms": 1_000})],
+    "gpu-allocated": [("n1", "place", {"do": "bind", "index": 4, "gpus": {"devices": [0], "thousandths": 500}})],
+    "rollout-progressed": [("n1", "roll", {"index": 4, "phase": "rolling", "replaced": [0]})],
     "node-overcommitted": [HAS_TWO, place("bind", "a1", 3, 1500), place("bind", "a1", 4, 1500)],
     "node-drained": [("n1", "node", {"do": "state", "state": "draining", "node": "a1"})],
     "workload-adopted": [run("adopt")],
     "exit-unknown": [run("exit", exit={"status_known": False})],
-    "stale-token-refused": [("a1", "effect", {"key": "j.0", "token": "1:3", "accepted": False})],
-    "lock-waited-for": [("n1", "lock", {"do": "wait"})],
+    "stale-token-rejected": [("a1", "effect", {"key": "j.0", "token": "1:3", "accepted": False})],
+    "lock-contended": [("n1", "lock", {"do": "wait"})],
     "lock-expired": [("n1", "lock", {"do": "expired"})],
     "digests-compared": [("n1", "digest", {"index": 4, "digest": "x"})],
 }
@@ -103,7 +103,7 @@ def trace(told: list[Told]) -> Trace:
 
 
 @pytest.mark.parametrize("name", SITUATIONS)
-def test_a_situation_is_counted_once_where_it_is(name: str) -> None:
+def test_coverage_point_is_counted_once(name: str) -> None:
     assert sometimes(trace(REACHED[name]))[name] == 1
 
 
@@ -113,8 +113,8 @@ def test_a_situation_is_counted_once_where_it_is(name: str) -> None:
         ("leader-changed", [LEADS]),
         ("elected-under-partition", [CUT, LEADS, HEAL]),
         ("elected-under-partition", [LEADS, CUT, HEAL, LEADS_TOO]),
-        ("two-leaders-at-a-time", [LEADS, follows("x"), LEADS_TOO]),
-        ("two-leaders-at-a-time", [LEADS, LEADS_TOO]),
+        ("stale-leader-overlap", [LEADS, follows("x"), LEADS_TOO]),
+        ("stale-leader-overlap", [LEADS, LEADS_TOO]),
         ("entry-overwritten", [append(1, 5), append(6, 8)]),
         ("entry-overwritten", [append(1, 5), append(4, 4, snapshot=4)]),
         ("state-restored-at-start", REACHED["snapshot-installed"] + REACHED["state-restored-at-start"]),
@@ -126,11 +126,11 @@ def test_a_situation_is_counted_once_where_it_is(name: str) -> None:
             [HAS_TWO, place("bind", "a1", 3, 1500), place("release", "a1", 3, 1500), place("bind", "a1", 4, 1500)],
         ),
         ("node-overcommitted", [HAS_TWO, place("bind", "a1", 3, 1500), place("bind", "a1", 3, 1500)]),
-        ("owners-changed", [("n1", "shard", {"epoch": 1}), ("n2", "shard", {"epoch": 1})]),
-        ("stale-token-refused", [("a1", "effect", {"key": "j.0", "token": "1:3", "accepted": True})]),
+        ("shard-owners-changed", [("n1", "shard", {"epoch": 1}), ("n2", "shard", {"epoch": 1})]),
+        ("stale-token-rejected", [("a1", "effect", {"key": "j.0", "token": "1:3", "accepted": True})]),
     ],
 )
-def test_what_only_looks_like_it_is_not_counted(name: str, told: list[Told]) -> None:
+def test_similar_events_are_not_counted(name: str, told: list[Told]) -> None:
     assert sometimes(trace(told))[name] == 0
 
 
@@ -139,5 +139,5 @@ def test_an_empty_run_reached_nothing_and_a_campaign_of_it_is_weak() -> None:
     assert never_reached([sometimes(trace([]))]) == list(SITUATIONS)
     one, other = sometimes(trace(REACHED["node-lost"])), sometimes(trace_of(records(full_run())))
     left = never_reached([one, other])
-    assert not {"node-lost", "leader-changed", "stale-token-refused"} & set(left)
-    assert "loss-paused" in left
+    assert not {"node-lost", "leader-changed", "stale-token-rejected"} & set(left)
+    assert "node-loss-rate-limited" in left

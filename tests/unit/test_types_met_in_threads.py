@@ -1,6 +1,6 @@
-"""What may run in a thread decodes with decoders made at import.
+"""Code that may run in a thread must use decoders created at import time.
 
-msgspec looks into a struct when it first meets it, and two threads that do so at once can crash the interpreter.
+msgspec inspects a struct type on first use, and two threads that do so at once can crash the interpreter.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ IN_THREADS = sorted(
 
 
 @pytest.mark.parametrize("name", IN_THREADS)
-def test_no_type_is_first_met_where_it_is_decoded(name: str) -> None:
+def test_decoders_are_created_at_import_time(name: str) -> None:
     for node in ast.walk(ast.parse((ROOT / name).read_text())):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute):
             typed = any(keyword.arg == "type" for keyword in node.keywords)

@@ -1,4 +1,4 @@
-"""Quantities: exact, and refused when they are not."""
+"""Quantities are parsed exactly or rejected."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scheduler.units import UnitError, format_cpu, format_memory, parse_cpu_millicores, parse_memory_bytes
+from cluster.quantities import UnitError
+from scheduler.units import format_cpu, format_memory, parse_cpu_millicores, parse_memory_bytes
 
 
 @pytest.mark.parametrize(
@@ -61,7 +62,7 @@ def test_memory_is_read_exactly_as_bytes(text: str, amount: int) -> None:
     ["", " ", "m", "abc", "1.5.2", "-1", "+1", "1 000", "1_000", "0", "0m", "0.0001", "0.5m", "1Mi ", " 1", "1mi", "1K",
      "1e", "1e999", "1e3m", "NaN", "inf", "0x10", "１", "1" * 33, "1e18", "1\n"],
 )  # fmt: skip
-def test_what_is_no_cpu_amount_is_refused_with_a_hint(text: str) -> None:
+def test_invalid_cpu_is_rejected_with_a_hint(text: str) -> None:
     with pytest.raises(UnitError) as caught:
         parse_cpu_millicores(text)
     assert caught.value.hint
@@ -71,13 +72,13 @@ def test_what_is_no_cpu_amount_is_refused_with_a_hint(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "Mi", "64MB", "64mb", "64mi", "128m", "1.5", "-1Mi", "0", "0.1Ki", "2Ei", "1e19", "1Mi\n"]
 )
-def test_what_is_no_memory_amount_is_refused_with_a_hint(text: str) -> None:
+def test_invalid_memory_is_rejected_with_a_hint(text: str) -> None:
     with pytest.raises(UnitError) as caught:
         parse_memory_bytes(text)
     assert caught.value.hint
 
 
-def test_milli_bytes_are_told_from_megabytes() -> None:
+def test_millibytes_are_not_mistaken_for_megabytes() -> None:
     with pytest.raises(UnitError) as caught:
         parse_memory_bytes("128m")
     assert "megabytes" in caught.value.hint

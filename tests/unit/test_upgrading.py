@@ -1,4 +1,4 @@
-"""While replicas run different programs, nothing is written that one of them would stop over."""
+"""During a rolling upgrade, no command is appended that some replica cannot apply."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ def agreement(rules: int = 1, **others: int) -> Agreement:
     return Agreement("n1", lambda: others, rules=rules)
 
 
-def test_what_all_replicas_know_is_written_as_it_is() -> None:
+def test_command_supported_by_all_replicas_is_appended_unchanged() -> None:
     assert agreement(n2=VERSION, n3=0).admitted(CORDON) == CORDON
     assert agreement(n2=VERSION, n3=VERSION + 1).admitted(NEWER) == NEWER
 
 
 @pytest.mark.parametrize("old", [0, SILENT, VERSION - 1])
-def test_what_some_replica_would_stop_over_is_refused_and_its_name_told(old: int) -> None:
-    with pytest.raises(NotUpgraded, match=r"^n3 would"):
+def test_unsupported_command_is_rejected_naming_the_replica(old: int) -> None:
+    with pytest.raises(NotUpgraded, match=r"^n3 cannot apply"):
         agreement(n2=VERSION + 1, n3=old).admitted(NEWER)
 
 
-def test_an_older_leader_refuses_what_a_newer_follower_hands_on() -> None:
-    with pytest.raises(NotUpgraded, match=r"^n1 would"):
+def test_older_leader_rejects_a_command_from_a_newer_follower() -> None:
+    with pytest.raises(NotUpgraded, match=r"^n1 cannot apply"):
         Agreement("n1", lambda: {"n2": VERSION + 1}).admitted(bytes([0x92, VERSION + 1]) + CORDON[2:])
 
 

@@ -7,8 +7,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from trace_maker import good_run
-from view_runs import START_MS
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.explain import explain_trace
@@ -18,10 +16,12 @@ from chaos.view.faults import Band, bands, toxic_bars, toxics
 from chaos.view.lanes import axis, lanes_of
 from chaos.view.messages import DELIVERED, DROPPED, UNSEEN, class_of, messages_of
 from chaos.view.model import page_data
+from tests.support.trace_maker import good_run
+from tests.support.view_runs import START_MS
 
 
 class Made:
-    """Events at given milliseconds, numbered as their lives would."""
+    """A builder for a trace with events at given milliseconds, numbered per incarnation."""
 
     def __init__(self) -> None:
         self.events: list[Event] = []
@@ -72,7 +72,7 @@ def test_lanes_are_replicas_then_agents_then_callers_then_proxies_in_natural_ord
     assert [lane.name for lane in lanes_of(made.trace())] == ["n2", "n10", "a1", "client", "proxy", "zz"]
 
 
-def test_a_caller_that_also_breaks_links_keeps_its_lane_for_its_writes():
+def test_client_that_also_injects_faults_keeps_a_client_lane():
     """One process of a simulated scenario does both."""
     made = Made()
     made.at(1, "client", "op", ph="invoke", id="r", op="submit", key="default/x")
@@ -84,7 +84,7 @@ def test_a_caller_that_also_breaks_links_keeps_its_lane_for_its_writes():
     assert toxic_bars(line, toxics(line)) == []
 
 
-def test_a_replica_that_answers_writes_is_not_a_caller():
+def test_replica_that_serves_writes_is_not_a_client():
     made = Made()
     made.at(1, "n1", "role", role="leader", term=1)
     made.at(2, "n1", "op", ph="ok", id="r")
@@ -103,12 +103,12 @@ def test_the_axis_takes_microseconds_from_the_wall_clock_where_it_agrees():
     assert axis(Trace([first, second])) == [100, 1250]
 
 
-def test_time_never_runs_backwards_within_a_life_though_its_wall_clock_does():
+def test_axis_is_monotonic_within_an_incarnation():
     events = [Event((5000 << 16) + i, "n1", "1", i, 5.0 + us / 1e6, "note", {}) for i, us in enumerate((700, 200, 800))]
     assert axis(Trace(events)) == [700, 700, 800]
 
 
-def test_a_send_meets_its_receipt_and_what_never_arrived_says_so():
+def test_sends_are_paired_with_receives_or_marked_lost():
     made = Made()
     made.at(1, "n1", "send", m="1", to="n2", type="append")
     made.at(2, "n2", "recv", m="1", fr="n1", type="append")
@@ -134,7 +134,7 @@ def test_a_message_received_twice_is_two_arrows():
     assert [message.received for message in messages_of(trace, lanes_of(trace))] == [1, 2]
 
 
-def test_an_address_that_was_dialled_is_known_by_who_received_from_it():
+def test_address_is_resolved_to_the_node_that_received_the_message():
     made = Made()
     made.at(1, "a1", "send", m="1", to="127.0.0.1:9", type="AgentHello")
     made.at(2, "n1", "recv", m="1", fr="a1", type="AgentHello")
@@ -149,7 +149,8 @@ def test_an_address_that_was_dialled_is_known_by_who_received_from_it():
 @pytest.mark.parametrize(
     ("type_", "expected"),
     [("pre-vote-request", "election"), ("append-reply", "replication"), ("Heartbeat", "session"), ("answer", "call"),
-     ("snapshot-chunk", "snapshot"), ("JoinRequest", "membership"), ("founding", "membership"), ("brand-new", "other")],
+     ("snapshot-chunk", "snapshot"), ("JoinRequest", "membership"), ("bootstrap", "membership"),
+     ("brand-new", "other")],
 )  # fmt: skip
 def test_message_types_fall_into_classes(type_, expected):
     assert class_of(type_) == expected
@@ -169,7 +170,7 @@ def test_roles_follow_each_other_and_a_term_seen_in_a_vote_does_not_end_a_role()
     ]  # fmt: skip
 
 
-def test_a_killed_replica_leads_until_its_kill_and_is_away_until_its_next_life():
+def test_killed_replica_leads_until_the_kill_and_is_down_until_it_restarts():
     made = Made()
     made.at(0, "n1", "role", role="leader", term=1)
     made.at(50, "client", "fault", id="k", kind="kill", target="n1", args={}, by={"rule": "SIGKILL"})
@@ -191,7 +192,7 @@ def test_a_pause_of_an_agents_process_greys_its_node():
     assert [(bar.what, line.lanes[bar.lane].name, bar.end // 1000) for bar in absences(line)] == [("pause", "a1", 9)]
 
 
-def test_workloads_tell_how_they_ended_and_overlapping_ones_lie_in_rows():
+def test_workload_bars_show_the_exit_and_overlaps_use_separate_rows():
     made = Made()
     code = {"code": 0, "signal": None, "reason": "exited", "status_known": True}
     for number, exit_ in enumerate([code, code | {"code": 1}, code | {"status_known": False}, None]):
@@ -206,7 +207,7 @@ def test_workloads_tell_how_they_ended_and_overlapping_ones_lie_in_rows():
     assert found[3].end == 62_000
 
 
-def test_operations_are_acknowledged_refused_or_unknown_and_only_of_callers():
+def test_only_client_operations_get_bars_with_their_outcome():
     made = Made()
     made.at(0, "n1", "role", role="leader", term=1)
     for id_, phase in (("a", "ok"), ("b", "fail"), ("c", "info"), ("d", "")):
@@ -218,7 +219,7 @@ def test_operations_are_acknowledged_refused_or_unknown_and_only_of_callers():
     assert sorted(bar.what for bar in found) == ["acked", "refused", "unknown", "unknown"]
 
 
-def test_what_nobody_answered_leaves_its_row_to_the_next_caller():
+def test_unanswered_operation_frees_its_row_when_its_client_exits():
     made = Made()
     for inc, start in (("1", 0), ("2", 100)):
         made.at(start, "client", "op", inc, ph="invoke", id=inc, op="submit", key="default/x")
@@ -226,7 +227,7 @@ def test_what_nobody_answered_leaves_its_row_to_the_next_caller():
     assert [(bar.start, bar.end, bar.row) for bar in operations(made.line())] == [(0, 20_000, 0), (100_000, 120_000, 0)]
 
 
-def test_what_ran_on_a_machine_without_power_runs_no_more():
+def test_power_loss_ends_workload_bars():
     made = Made()
     for node in ("a1", "a2"):
         made.at(0, node, "run", do="start", allocation="default/x.0", epoch=1)
@@ -261,13 +262,13 @@ def _toxic_run(*links: str, kind: str = "timeout") -> Timeline:
     return made.line()
 
 
-def test_toxics_nobody_told_of_make_a_band_whose_sides_come_from_the_links_left():
+def test_toxics_outside_a_scenario_form_a_band_with_derived_sides():
     line = _toxic_run("n1~n2", "n2~n1", "n1~n3", "n3~n1", "a1~n1")
     (band,) = bands(line, toxics(line))
     assert band.sides == ((0,), (1, 2, 3))
 
 
-def test_a_cut_in_one_direction_parts_nobody_but_shows_its_link():
+def test_one_way_cut_shows_its_link_but_no_sides():
     line = _toxic_run("n1~n2", "n1~n3")
     (band,) = bands(line, toxics(line))
     assert (band.sides, band.links, band.cut) == ((), ((0, 1), (0, 2)), True)
@@ -307,7 +308,7 @@ def _both_ways(node: str, *others: str) -> dict[str, Any]:
     return {"links": [*(f"{node}~{other}" for other in others), *(f"{other}~{node}" for other in others)]}
 
 
-def test_two_partitions_at_once_keep_their_grounds_apart():
+def test_concurrent_partitions_get_different_backgrounds():
     one, other = _simulated(
         ("isolate", "n1", _both_ways("n1", "n2", "n3", "a1", "a2")),
         ("isolate", "a2", _both_ways("a2", "n1", "n2", "n3")),
@@ -316,24 +317,24 @@ def test_two_partitions_at_once_keep_their_grounds_apart():
     assert (one.tints, other.tints) == ((1, 0), (2, 0))
 
 
-def test_who_is_heard_by_the_other_half_is_on_no_side():
+def test_one_way_partition_has_no_sides():
     groups = {"groups": [["n1"], ["n2", "n3"]], "links": ["n1~n2", "n1~n3"]}
     (band,) = _simulated(("cut", "n1", groups))
     assert (band.sides, band.cut, band.label) == ((), True, "cut n1→n2 n1→n3")
 
 
-def test_a_partition_that_comes_and_goes_is_named_so():
+def test_flapping_partition_is_labelled_flap():
     (band,) = _simulated(("flap", "n1", {"groups": [["n1"], ["n2", "n3"]]}))
     assert band.label == "flap n1 | n2 n3"
 
 
 def test_agents_that_reach_no_replica_are_one_side():
     links = [link for agent in ("a1", "a2") for link in _both_ways(agent, "n1", "n2", "n3")["links"]]
-    (band,) = _simulated(("herd", "a1,a2", {"links": links}))
+    (band,) = _simulated(("isolate-agents", "a1,a2", {"links": links}))
     assert band.label == "partition a1 a2 | n1 n2 n3"
 
 
-def test_a_broken_disk_is_among_the_faults_though_it_cuts_nobody_off():
+def test_disk_fault_gets_a_band_without_sides():
     (band,) = _simulated(("slow-disk", "n2", {"amount": 50}))
     assert (band.label, band.start // 1000, band.end // 1000) == ("slow-disk n2", 0, 10)
     assert (band.cut, band.sides, band.links) == (False, (), ())
@@ -358,12 +359,12 @@ def _as_page_reads(value: Any) -> Any:
 
 @given(st.lists(_json, max_size=12))
 @settings(max_examples=150, deadline=None)
-def test_a_column_gives_back_what_was_put_in(values):
+def test_column_encoding_round_trips(values):
     back = _decoded(msgspec.json.decode(msgspec.json.encode(column(values))))
     assert msgspec.json.encode(back) == msgspec.json.encode([_as_page_reads(value) for value in values])
 
 
-def test_the_table_of_events_gives_back_every_field(run):
+def test_event_table_round_trips(run):
     table = page_data(run)["events"]
     rows = [0] * len(table["shapes"])
     columns = [[_decoded(each) for each in shape] for shape in table["columns"]]
@@ -379,7 +380,7 @@ def test_the_table_of_events_gives_back_every_field(run):
         assert table["start"] * 1000 + sum(table["ms"][: at + 1]) * 1000 + table["t"][at] == round(event.t * 1e6)
 
 
-def test_the_story_opens_at_its_events(run):
+def test_summary_sentences_link_to_their_events(run):
     data = page_data(run, explain_trace(run))
     assert data["story"][0]["x"] == 0
     timed = [sentence for sentence in data["story"] if sentence["timed"]]
@@ -421,7 +422,7 @@ def test_no_trace_that_can_be_read_breaks_the_page(events):
     assert msgspec.json.encode(page_data(trace))
 
 
-def test_a_node_declared_lost_is_shown_until_it_is_heard_again():
+def test_lost_node_is_shown_until_it_registers_again():
     made = Made()
     made.at(0, "a1", "run", do="start", allocation="default/x.0", epoch=1)
     for replica in ("n1", "n2"):
@@ -432,7 +433,7 @@ def test_a_node_declared_lost_is_shown_until_it_is_heard_again():
     assert [(bar.what, bar.start // 1000, bar.end // 1000) for bar in absences(made.line())] == [("lost", 10, 30)]
 
 
-def test_a_fenced_workload_is_told_from_a_stopped_one():
+def test_fenced_and_stopped_workloads_are_distinguished():
     made = Made()
     for name, do in (("x", "fenced"), ("y", "stop")):
         made.at(1, "a1", "run", do="start", allocation=f"default/{name}.0", epoch=1)

@@ -11,20 +11,20 @@ from pathlib import Path
 import msgspec
 import pytest
 from click.testing import CliRunner
-from trace_maker import good_run
-from view_runs import long_run
 
 from chaos.errors import TraceUnreadable
 from chaos.trace.events import Event, Trace
 from chaos.view import page as page_module
 from chaos.view.page import render, view_directory
 from skerry.cli.root import root
+from tests.support.trace_maker import good_run
+from tests.support.view_runs import long_run
 
 EVIL = "</script><script>window.hacked = 1</script><img src=x onerror='window.hacked = 1'>"
 
 
 class Outline(HTMLParser):
-    """Which elements a page has, and every attribute."""
+    """Collect a page's elements and attributes."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ def test_nothing_in_a_trace_becomes_markup(page):
     assert html.escape(EVIL) in evil, "the title is shown, as text"
 
 
-def test_the_page_asks_for_nothing_and_its_policy_forbids_it(page):
+def test_page_makes_no_requests_and_its_policy_forbids_them(page):
     assert not re.search(r"https?://|//[a-z]+\.|@import|url\(", page)
     values = [value for name, value in Outline(page).attributes if name in ("src", "href", "action")]
     assert values == ["data:,"]
@@ -98,7 +98,7 @@ def test_fifty_thousand_events_fit_into_six_megabytes():
     assert len(render(trace, title="long").encode()) <= 6_000_000
 
 
-def test_a_run_longer_than_a_page_holds_is_refused_with_advice(monkeypatch):
+def test_oversized_trace_is_rejected_with_a_hint(monkeypatch):
     monkeypatch.setattr(page_module, "EVENTS_MAX", 100)
     with pytest.raises(TraceUnreadable) as refused:
         render(long_run(200), title="long")
@@ -115,7 +115,7 @@ def test_the_command_writes_the_page_and_says_where(tmp_path):
     assert out.read_text().startswith("<!doctype html>")
 
 
-def test_a_folder_without_a_trace_is_refused(tmp_path):
+def test_directory_without_a_trace_is_rejected(tmp_path):
     with pytest.raises(TraceUnreadable):
         view_directory(tmp_path, tmp_path / "x.html")
     assert not (tmp_path / "x.html").exists()

@@ -1,1 +1,1 @@
-"""Control groups: limits, usage, killing, and the record of what runs, in any kernel's arrangement."""
+"""Cgroup backends (v1, hybrid, v2) for resource limits, usage accounting and killing workloads."""

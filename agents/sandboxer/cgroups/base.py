@@ -1,11 +1,8 @@
-"""What every cgroup backend can do.
+"""The cgroup backend interface, and file helpers shared by the backends.
 
-Owns: the interface, and the file handling that backends share.
-Must not know: workloads' lives, namespaces, the journal.
-
-A node's tree is one directory ``<root>/skerry-<cluster>-<node>`` in each hierarchy, an attempt one
-directory ``<name>`` in it.  A backend touches nothing outside that tree, but for enabling
-controllers for it on v2.
+A node's *tree* is the directory ``<root>/skerry-<cluster>-<node>`` in each hierarchy, with one cgroup per attempt. Each
+cgroup stores an *identity* in an extended attribute: the attempt's metadata and PIDs, used for adoption. A backend
+writes nothing outside the tree, except to enable controllers on v2.
 """
 
 from __future__ import annotations
@@ -25,32 +22,32 @@ IDENTITY_ATTRIBUTES: Final = ("trusted.skerry", "user.skerry")
 LEASE_ATTRIBUTES: Final = ("trusted.skerry-lease", "user.skerry-lease")
 PERIOD_US: Final = 100_000
 MEMORY_RESERVED_SHARE: Final = 20
-"""One part in this many of the memory is left to the system itself."""
+"""1/N of the machine's memory is reserved for the system."""
 QUOTA_US_MIN: Final = 1_000
-"""The kernel's smallest quota: with the period above, 10 millicores."""
+"""The kernel's minimum CPU quota. With `PERIOD_US`, this is 10 millicores."""
 WEIGHT_MAX: Final = 10_000
-"""The kernel's bound of ``cpu.weight``."""
+"""The kernel's maximum for ``cpu.weight``."""
 LOCK_WAIT_S: Final = 1.0
-"""How long a predecessor that is just ending is waited for."""
+"""How long to wait for an exiting sandboxer to release its lock."""
 
 
 class CgroupError(Exception):
-    """A hierarchy cannot be used, and why."""
+    """A cgroup hierarchy is unusable."""
 
 
 class TreeTaken(Exception):
-    """Another sandboxer works in the node's tree: no other hierarchy would do either."""
+    """Another sandboxer has locked the node's cgroup tree. Trying another backend would not help."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a cgroup enforces; 0 = no limit."""
+    """Resource limits of one cgroup. 0 means unlimited."""
 
     cpu_millicores: int
     memory_bytes: int
     pids: int
     cpu_booked_millicores: int = 0
-    """No limit, but its part where all want more than there is."""
+    """Not a limit. It determines the cgroup's CPU share under contention."""
 
     @property
     def quota_us(self) -> int:
@@ -59,36 +56,36 @@ class Limits:
 
     @property
     def weight(self) -> int:
-        """Of its CPU time among others', in hundredths of a processor: 100 is what the kernel gives by itself."""
+        """The ``cpu.weight`` for the CPU request. One CPU maps to 100, the kernel's default."""
         return min(max(self.cpu_booked_millicores // 10, 1), WEIGHT_MAX)
 
 
 class Backend(ABC):
-    """The cgroups of one node.  Names are single path components."""
+    """Manage one node's cgroups. Cgroup names are single path components."""
 
     kind: str
     confines = True
-    """Whether processes cannot leave their group, nor use more memory than it allows."""
+    """Whether the kernel enforces membership and memory limits."""
 
     @abstractmethod
     def prepare(self) -> None:
-        """Make the node's tree, and try a group with limits in it.
+        """Create the node's tree, and verify it by creating a cgroup with limits.
 
         Raises:
-            CgroupError: it cannot be made or limits nothing.
+            CgroupError: The tree cannot be created, or limits cannot be set.
         """
 
     @abstractmethod
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
-        """Make a group with its limits and identity; OSError, and nothing left, if it cannot be."""
+        """Create a cgroup with its limits and identity. On OSError, nothing is left behind."""
 
     @abstractmethod
     def join_fds(self, name: str) -> list[int]:
-        """Descriptors a process writes "0" to, to join; the caller closes them."""
+        """Open the ``cgroup.procs`` files that a process writes "0" to in order to join. The caller closes them."""
 
     @abstractmethod
     def identity(self, name: str) -> bytes | None:
-        """The identity written last; None if there is none."""
+        """Return the cgroup's identity, or None."""
 
     @abstractmethod
     def write_identity(self, name: str, identity: bytes) -> None:
@@ -96,54 +93,54 @@ class Backend(ABC):
 
     @abstractmethod
     def names(self) -> list[str]:
-        """All groups, sorted."""
+        """Return the names of all cgroups in the tree, sorted."""
 
     @abstractmethod
     def members(self, name: str) -> list[int]:
-        """Processes in the group and below; [] when it is gone."""
+        """Return the PIDs in the cgroup and its descendants, or [] if it does not exist."""
 
     def contains(self, name: str, pid: int) -> bool:
-        """Whether `pid` is in the group or below."""
+        """Return whether `pid` is in the cgroup or one of its descendants."""
         return pid in self.members(name)
 
     @abstractmethod
     def kill(self, name: str) -> None:
-        """SIGKILL every process in the group and below, also while it forks."""
+        """SIGKILL every process in the cgroup and its descendants, even if they are forking."""
 
     @abstractmethod
     def usage(self, name: str) -> tuple[int, int, int]:
-        """(cpu_ns since its creation, memory_bytes, pids)"""
+        """Return (cumulative cpu_ns, memory_bytes, pids)."""
 
     @abstractmethod
     def oom_kills(self, name: str) -> int:
-        """Processes the kernel killed in it for memory."""
+        """Return how many of the cgroup's processes the OOM killer has killed."""
 
     def watch_oom(self, name: str) -> int:
-        """A descriptor that gets readable when memory runs out; -1 where the kernel ends the group itself."""
+        """Return an fd that becomes readable on OOM, or -1 if the kernel kills the whole cgroup itself."""
         return -1
 
     @abstractmethod
     def remove(self, name: str) -> bool:
-        """Remove the group; False while a process is left in it.  Unknown is removed."""
+        """Remove the cgroup if it exists. Return False if it still has processes."""
 
     @abstractmethod
     def remove_tree(self) -> bool:
-        """Remove the node's tree; False while a group is left in it."""
+        """Remove the node's tree. Return False if it still has cgroups."""
 
     @abstractmethod
     def path(self, name: str) -> str:
-        """Where a person looks first."""
+        """Return the cgroup's main directory, for display."""
 
     @abstractmethod
     def home(self) -> str:
-        """The node's directory, which attributes of the node are written on."""
+        """Return the tree's directory, which stores the node's lease."""
 
     def keep_lease(self, lease: bytes) -> None:
-        """Write the node's lease on its directory; OSError if it cannot be."""
+        """Save the node's lease as an extended attribute of the tree. Raises OSError."""
         set_attribute(self.home(), LEASE_ATTRIBUTES, lease)
 
     def kept_lease(self) -> bytes | None:
-        """What `keep_lease` wrote last; None if there is none."""
+        """Return the lease saved by `save_lease`, or None."""
         return get_attribute(self.home(), LEASE_ATTRIBUTES)
 
 
@@ -163,7 +160,7 @@ def read(path: str) -> str:
 
 
 def read_number(path: str, key: str | None = None) -> int:
-    """A number of a control file, or of its line ``key NUMBER``; 0 when it cannot be read."""
+    """Read a control file's integer, or the one on its ``key NUMBER`` line. Return 0 if that fails."""
     try:
         text = read(path)
     except OSError:
@@ -178,29 +175,29 @@ def read_number(path: str, key: str | None = None) -> int:
 
 
 def make_tree(path: str) -> None:
-    """Make a node's tree unless it exists; its parent must exist, since what we make we remove again."""
+    """Create the node's tree if it is missing. Parents are not created, because they would never be removed."""
     with contextlib.suppress(FileExistsError):
         os.mkdir(path)
 
 
 def hold_tree(path: str) -> None:
-    """Lock a node's tree until this process ends: whoever opens it takes all groups in it for its own.
+    """Lock the node's tree until this process exits, because a sandboxer adopts every cgroup in its tree.
 
     Raises:
-        TreeTaken: a sandboxer of another directory has it.
+        TreeLocked: A sandboxer with another data directory holds the lock.
     """
-    fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)  # opened by nobody else: closing it ends the lock
-    if not linux.lock(fd, LOCK_WAIT_S) or not os.path.isdir(path):  # it goes with a sandboxer that ends in order
+    fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)  # closing any fd of this file would drop the lock
+    if not linux.lock(fd, LOCK_WAIT_S) or not os.path.isdir(path):  # a clean shutdown removes the tree
         os.close(fd)
         raise TreeTaken(
-            f"another sandboxer, of another directory, has the workloads in {path}: give each agent"
-            " a node id of its own, or end that agent and its sandboxer first"
+            f"a sandboxer with another data directory manages {path}: give each agent"
+            " its own node ID, or stop that agent and its sandboxer first"
         )
 
 
 def bound_tree(memory_limit: str) -> None:
-    """Keep what workloads use together from taking the system's own memory: one of them has to end before that."""
-    with contextlib.suppress(OSError):  # they have more already: the next sandboxer's turn
+    """Limit the total memory of all workloads, so that the OOM killer hits a workload before the system."""
+    with contextlib.suppress(OSError):  # usage is already above the limit; the next sandboxer retries
         total = linux.memory_bytes()
         write(memory_limit, str(total - total // MEMORY_RESERVED_SHARE))
 
@@ -211,7 +208,7 @@ def set_identity(path: str, identity: bytes) -> None:
 
 
 def set_attribute(path: str, names: tuple[str, ...], value: bytes) -> None:
-    """Write an extended attribute under the first of these names that may be used."""
+    """Write an extended attribute under the first of `names` that is permitted."""
     for attribute in names:
         try:
             os.setxattr(path, attribute, value)
@@ -238,13 +235,13 @@ def get_attribute(path: str, names: tuple[str, ...]) -> bytes | None:
 
 
 def walk(path: str) -> Iterator[str]:
-    """A directory and all below it, deepest first: a workload may make groups in its own."""
+    """Yield `path` and its subdirectories, deepest first. A workload may create nested cgroups."""
     for directory, _, _ in os.walk(path, topdown=False):
         yield directory
 
 
 def processes(path: str) -> list[int]:
-    """Processes of a group and all below it."""
+    """Return the PIDs in a cgroup and its descendants."""
     found: list[int] = []
     for directory in walk(path):
         with contextlib.suppress(OSError):
@@ -253,7 +250,7 @@ def processes(path: str) -> list[int]:
 
 
 def remove_directories(path: str) -> bool:
-    """rmdir a group and all below it; False while one is busy."""
+    """Remove a cgroup and its descendants. Return False if any is busy."""
     gone = True
     for directory in walk(path):
         try:
@@ -268,7 +265,7 @@ def remove_directories(path: str) -> bool:
 
 
 def subdirectories(path: str) -> list[str]:
-    """Names of the directories in `path`, sorted; [] when it is gone."""
+    """Return the sorted names of the subdirectories of `path`, or [] if it does not exist."""
     try:
         with os.scandir(path) as entries:
             return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
@@ -277,10 +274,9 @@ def subdirectories(path: str) -> list[str]:
 
 
 def kill_members(backend: Backend, name: str) -> int:
-    """SIGKILL the present members, through pidfds opened before membership is checked again.
+    """SIGKILL the cgroup's current members and return how many were signalled.
 
-    Returns:
-        How many were signalled.
+    Membership is checked again after the pidfds are opened, so a reused PID is never killed.
     """
     opened: dict[int, int] = {}
     for pid in backend.members(name):

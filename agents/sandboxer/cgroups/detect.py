@@ -1,7 +1,4 @@
-"""Which cgroup arrangement this machine has, found by using it.
-
-Owns: reading the mounts and choosing a backend.  Must not know: what a backend's files are.
-"""
+"""Choose the best cgroup backend that works on this machine, with a fallback for machines without cgroups."""
 
 from __future__ import annotations
 
@@ -23,14 +20,14 @@ _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 @dataclass(frozen=True, slots=True)
 class Mounts:
-    """Where cgroups are mounted: v1 by controller, and v2 ("" = nowhere)."""
+    """Cgroup mount points: one per v1 controller, and the v2 mount ("" if there is none)."""
 
     v1: dict[str, str]
     v2: str
 
 
 def tree_name(root: str | None, cluster: str, node: str) -> str:
-    """The node's tree, relative to a hierarchy's mount point."""
+    """Return the path of the node's tree, relative to a hierarchy's mount point."""
     return os.path.normpath(os.path.join((root or "").strip("/"), f"skerry-{cluster}-{node}"))
 
 
@@ -54,16 +51,19 @@ def parse_mounts(mountinfo: str) -> Mounts:
 
 
 def read_mounts() -> Mounts:
-    """The cgroup mounts of this process."""
+    """Return the cgroup mounts visible to this process."""
     with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
         return parse_mounts(file.read())
 
 
 def choose(kind: str, tree: str, directory: str) -> tuple[Backend, str]:
-    """A prepared backend of `kind` ("auto": the best that works), and why none better is used ("").
+    """Prepare a backend of `kind`, or the best working one for "auto".
+
+    Returns:
+        The backend and, if it is `NoCgroups`, the reason why cgroups are unavailable.
 
     Raises:
-        CgroupError: a kind asked for by name cannot be used.
+        CgroupError: An explicitly requested kind is unusable.
     """
     mounts = read_mounts()
     refused: list[str] = []

@@ -1,12 +1,3 @@
-"""No cgroups: files in a directory stand for groups, sessions for membership.
-
-Owns: what remains where no hierarchy can be used (a run without privileges).
-Must not know: cgroup files.
-
-Nothing is limited here; the sandboxer says `degraded`.  A process that leaves its session leaves
-its group too.
-"""
-
 from __future__ import annotations
 
 import contextlib
@@ -20,7 +11,11 @@ from agents.sandboxer.cgroups.base import Backend, Limits
 
 
 class Fake(Backend):
-    """The backend of last resort.  `directory` is the node's own."""
+    """Fallback backend for when cgroups are unavailable, for example without root. It enforces no limits.
+
+    Plain directories under `directory` stand in for cgroups, and process sessions for membership. A process that calls
+    setsid escapes.
+    """
 
     kind = "no cgroups"
     confines = False
@@ -59,7 +54,7 @@ class Fake(Backend):
         return base.subdirectories(self._directory)
 
     def members(self, name: str) -> list[int]:
-        """See `Backend.members`: the live processes of the main process's session."""
+        """Return the live processes in the main process's session."""
         session = self._session(name)
         if not session:
             return []
@@ -71,7 +66,7 @@ class Fake(Backend):
         return found
 
     def _session(self, name: str) -> int:
-        """The session id, which is the main process's pid; 0 when that pid now is another process's."""
+        """Return the session ID, which is the main process's PID, or 0 if that PID was reused."""
         try:
             identity = json.loads(self.identity(name) or b"{}")
         except ValueError:
@@ -83,13 +78,13 @@ class Fake(Backend):
         return pid
 
     def kill(self, name: str) -> None:
-        """See `Backend.kill`; bounded, since without a cgroup a fork can outrun it."""
+        """Kill the session's processes. Passes are limited, because without a cgroup forks can outrun the kill."""
         for _ in range(16):
             if not base.kill_members(self, name):
                 return
 
     def usage(self, name: str) -> tuple[int, int, int]:
-        """See `Backend.usage`: of the processes alive now."""
+        """Return the summed usage of the processes that are currently alive."""
         ticks = memory = 0
         members = self.members(name)
         for pid in members:
@@ -130,7 +125,7 @@ class Fake(Backend):
         return self._directory
 
     def keep_lease(self, lease: bytes) -> None:
-        """See `Backend.keep_lease`: a file, since not every file system takes attributes."""
+        """Save the lease in a file, because not every file system supports extended attributes."""
         aside = f"{self._directory}/lease.new"
         with open(aside, "wb") as file:
             file.write(lease)

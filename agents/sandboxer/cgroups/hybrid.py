@@ -1,8 +1,3 @@
-"""Hybrid: v1 controllers for limits and usage, the empty v2 hierarchy for killing.
-
-Owns: what v2 adds to v1.  Must not know: v2 controllers; there are none here.
-"""
-
 from __future__ import annotations
 
 import os
@@ -13,7 +8,7 @@ from agents.sandboxer.cgroups.v1 import V1
 
 
 class Hybrid(V1):
-    """v1 with `cgroup.kill`: one write kills the group, also while it forks."""
+    """The v1 backend plus ``cgroup.kill`` from the controller-less v2 hierarchy, which kills atomically."""
 
     kind = "cgroup-hybrid"
 
@@ -40,4 +35,4 @@ class Hybrid(V1):
         except FileNotFoundError:
             return
         if set(self.members(name)) - set(base.processes(f"{self._unified}/{name}")):
-            super().kill(name)  # joined v1 only: killed between two joins
+            super().kill(name)  # a process has joined v1 but not yet v2

@@ -1,10 +1,7 @@
-"""cgroup v1: one hierarchy a controller.
+"""Backends for cgroup v1 (one hierarchy per controller) and hybrid mode.
 
-Owns: the v1 files.  Must not know: cgroup v2.
-
-The `pids` hierarchy is the one that names, membership and identity are read from; it is made first
-and removed last.  Swap is off: memory and memory+swap get the same limit.  v1 has no kill file:
-the freezer holds the group still while its members are signalled, so that no fork escapes.
+The ``pids`` hierarchy holds the cgroup names and identities, so it is created first and removed last. Swap is disabled.
+v1 has no ``cgroup.kill``, so a cgroup is frozen while its members are killed, to stop forks from escaping.
 """
 
 from __future__ import annotations
@@ -21,11 +18,11 @@ CONTROLLERS: Final = ("pids", "memory", "cpu", "cpuacct", "freezer")
 FREEZE_NS_MAX: Final = 200_000_000
 PROBE: Final = "probe@0"
 SHARES: Final = 1024
-"""Of a group to which nobody gave any: a processor's worth here."""
+"""The kernel's default ``cpu.shares``, used here for a request of one CPU."""
 
 
 class V1(Backend):
-    """The v1 backend.  `mounts`: controller → mount point."""
+    """The cgroup v1 backend. `mounts` maps each controller to its mount point."""
 
     kind = "cgroup-v1"
 
@@ -98,7 +95,7 @@ class V1(Backend):
         return base.subdirectories(self._trees["pids"])
 
     def members(self, name: str) -> list[int]:
-        """See `Backend.members`: of every hierarchy, since a process may have joined only some."""
+        """Return the members across all hierarchies, because a process may have joined only some."""
         found: set[int] = set()
         for tree in (self._trees["pids"], *self._distinct):
             found.update(base.processes(f"{tree}/{name}"))
@@ -114,7 +111,7 @@ class V1(Backend):
             base.kill_members(self, name)
         finally:
             with contextlib.suppress(FileNotFoundError):
-                base.write(freezer, "THAWED")  # a frozen process takes even SIGKILL only when thawed
+                base.write(freezer, "THAWED")  # a frozen process handles even SIGKILL only after thawing
 
     def _freeze(self, freezer: str) -> None:
         deadline = time.monotonic_ns() + FREEZE_NS_MAX
@@ -136,7 +133,7 @@ class V1(Backend):
         return base.read_number(f"{self._dir('memory', name)}/memory.oom_control", "oom_kill")
 
     def watch_oom(self, name: str) -> int:
-        """See `Backend.watch_oom`: an eventfd, signalled when the group runs out of memory."""
+        """Return an eventfd that is signalled when the cgroup runs out of memory."""
         memory = self._dir("memory", name)
         event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         try:
@@ -175,7 +172,7 @@ class V1(Backend):
         return f"{self._trees[controller]}/{name}"
 
     def _sweep(self) -> None:
-        """Remove what a crash between two mkdirs or rmdirs left behind in the other hierarchies."""
+        """Remove cgroups that a crash left in other hierarchies without a counterpart in ``pids``."""
         named = self.names()
         for tree in self._distinct:
             for name in base.subdirectories(tree):

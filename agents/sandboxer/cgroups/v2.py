@@ -1,11 +1,7 @@
-"""cgroup v2: one hierarchy with every controller.
+"""Backend for cgroup v2 (the unified hierarchy).
 
-Owns: the v2 files and the delegation of controllers.  Must not know: v1.
-
-Controllers reach a group only through its ancestors' ``cgroup.subtree_control``: the node's tree enables
-them for its groups, its parent must have them enabled (it is asked to, once, if it has not: the only
-write outside the tree).  Processes live in leaves alone.  ``memory.oom.group`` makes the kernel end an
-attempt as a whole.  Swap is off.
+A controller must be enabled in ``cgroup.subtree_control`` of every ancestor. Enabling it there is the only write
+outside the node's tree. ``memory.oom.group`` makes an OOM kill the whole attempt. Swap is disabled.
 """
 
 from __future__ import annotations
@@ -22,7 +18,7 @@ PROBE: Final = "probe@0"
 
 
 class V2(Backend):
-    """The v2 backend.  `mount`: where cgroup2 is mounted."""
+    """The cgroup v2 backend. `mount` is the cgroup2 mount point."""
 
     kind = "cgroup-v2"
 
@@ -61,7 +57,7 @@ class V2(Backend):
             except OSError as error:
                 raise CgroupError(
                     f"controllers cannot be enabled in {path}: {error.strerror}"
-                    " (processes in a group that is not the root forbid it)"
+                    " (a non-root cgroup that contains processes cannot delegate controllers)"
                 ) from error
 
     def create(self, name: str, limits: Limits, identity: bytes) -> None:

@@ -1,1 +1,1 @@
-"""The swarm: what a seed decides, one seed's run, and campaigns over many seeds."""
+"""The fuzzer behind ``skerry sim``: generates clusters, workloads and faults from seeds, and runs and checks them."""

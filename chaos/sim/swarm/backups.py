@@ -1,9 +1,3 @@
-"""An operator who takes a backup while things break.
-
-Owns: taking it, and judging that a cluster could be restored from it.
-Must not know: when (`errands`), the file's layout, or what breaks meanwhile.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -15,7 +9,7 @@ from msgspec import Struct
 from chaos.disk import ForgettingDisk
 from chaos.sim.swarm import oracle
 from chaos.sim.swarm.clients import Clients
-from chaos.sim.swarm.errands import Saving
+from chaos.sim.swarm.errands import BackupRequest
 from chaos.sim.swarm.followers import Reads
 from chaos.sim.swarm.load import Call
 from chaos.sim.swarm.profile import stream
@@ -28,36 +22,36 @@ ASK_S: Final = 4.0
 PAUSE_S: Final = 0.5
 
 Acknowledged = Mapping[str, tuple[str, str, int]]
-"""Request → (job, what was asked, index)."""
+"""(job, call kind, log index) by request id."""
 
 
 class Saved(Struct, frozen=True):
-    """A backup, and what had been acknowledged before it was asked for."""
+    """A backup, and the writes that were acknowledged before it was requested."""
 
     data: bytes
     acknowledged: Acknowledged
 
 
 class Saver:
-    """Takes the backup.
+    """Take one backup while faults are active.
 
     Attributes:
-        saved: what came of it; None if no replica could.
+        saved: The backup, or None if no replica provided one.
     """
 
-    def __init__(self, saving: Saving | None, clients: Clients, replicas: tuple[str, ...], reads: Reads) -> None:
-        self._saving = saving
+    def __init__(self, backup: BackupRequest | None, clients: Clients, replicas: tuple[str, ...], reads: Reads) -> None:
+        self._backup = backup
         self._clients = clients
         self._replicas = replicas
         self._reads = reads
         self.saved: Saved | None = None
 
     async def run(self) -> None:
-        """Ask one replica after the other, a few times."""
-        if self._saving is None:
+        """Request the backup at its planned time, retrying on other replicas."""
+        if self._backup is None:
             return
-        await asyncio.sleep(self._saving.at_ms / 1000)
-        first = self._replicas.index(self._saving.replica)
+        await asyncio.sleep(self._backup.at_ms / 1000)
+        first = self._replicas.index(self._backup.replica)
         for attempt in range(ATTEMPTS_MAX):
             acknowledged = dict(self._clients.acknowledged)
             try:
@@ -73,12 +67,12 @@ class Saver:
 
 
 def unsound(saved: Saved | None, files: Mapping[str, Mapping[str, Any]], load: Iterable[Call]) -> list[Failure]:
-    """A backup is whole, and holds everything that was acknowledged before it was asked for.
+    """Check that a backup can be restored and contains every write acknowledged before it was requested.
 
     Args:
-        saved: the backup, if there is one.
-        files: the job files that counted at the end; see `oracle.forgotten`.
-        load: all calls; a job that is there at the end may have been stopped and collected when the backup was taken.
+        saved: The backup, if one was taken.
+        files: The acknowledged job files at the end of the run.
+        load: All calls. A job that was ever stopped may be missing from the backup, because of garbage collection.
     """
     if saved is None:
         return []
@@ -87,8 +81,8 @@ def unsound(saved: Saved | None, files: Mapping[str, Mapping[str, Any]], load: I
     try:
         _, state = read(file, "backup")
     except SkerryError as error:
-        return [Failure("backup-whole", error.message)]
+        return [Failure("backup-restorable", error.message)]
     stopped = {call.target for call in load if call.kind == "stop"}
     lasting = {job: each for job, each in files.items() if job not in stopped}
     wrong = oracle.forgotten(state, saved.acknowledged, lasting) or oracle.leaked(state)
-    return [Failure("backup-whole", f"restored from a backup: {wrong}")] if wrong else []
+    return [Failure("backup-restorable", f"restored from a backup: {wrong}")] if wrong else []

@@ -1,10 +1,6 @@
-"""Many seeds in one process: run, count, shrink what fails, run a sample twice.
+"""Run a campaign: many seeds in one process, with progress, shrinking and a determinism check.
 
-Owns: the order of a campaign, what ends it early, and progress.
-Must not know: how one seed is run (it is given a function), or how a report is printed.
-
-A campaign is deterministic but for the wall clock: which seeds run, and what each says, depend on its
-arguments alone.  An interruption (Ctrl-C) ends it with what was found so far.
+The results depend only on the arguments. Ctrl-C ends a campaign after the current seed and reports the results so far.
 """
 
 from __future__ import annotations
@@ -23,21 +19,21 @@ from chaos.sim.swarm.shrink import shrink
 
 PROGRESS_S = 2.0
 Run = Callable[[Plan, bool], SeedResult]
-"""Runs one plan; the flag asks for the trace's digest."""
+"""Runs one plan. The flag requests the trace digest."""
 Again = Callable[[list[int]], dict[int, str]]
-"""Runs seeds once more, elsewhere; their digests."""
+"""Reruns seeds in another process and returns their trace digests."""
 Say = Callable[[str], None]
 
 
 class Campaign:
-    """One campaign.
+    """Run a sequence of seeds and collect the results in a report.
 
     Args:
-        run: carries one plan out.
-        wanted: what was asked for beyond the seeds.
-        say: told about progress, a line at a time.
-        shrink_trials: at most so many further runs to shrink the first failure; 0 = none.
-        fail_fast: end at the first failing seed.
+        run: Runs one plan.
+        options: Overrides from the command line.
+        say: Called with each line of progress.
+        shrink_trials: Maximum number of extra runs for shrinking the first failure. 0 disables shrinking.
+        fail_fast: Stop at the first failing seed.
     """
 
     def __init__(self, run: Run, wanted: Wanted, *, say: Say, shrink_trials: int = 0, fail_fast: bool = False) -> None:
@@ -51,7 +47,7 @@ class Campaign:
         self._interrupted = Interruption()
 
     def carry_out(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Again | None = None) -> Report:
-        """Run all seeds; those of `twice` are run once more by `again`, and compared."""
+        """Run all seeds. Those in `twice` are also rerun by `again`, and their digests are compared."""
         start, sample = time.perf_counter(), frozenset(twice)
         compared = None
         self._told = start
@@ -70,7 +66,7 @@ class Campaign:
         )
 
     def run_seed(self, seed: int, *, digest: bool = False) -> SeedResult:
-        """One seed, the garbage collector off meanwhile."""
+        """Run one seed with the garbage collector disabled."""
         plan = self._wanted.applied(draw_plan(seed, self._wanted.transport))
         return quietly(lambda: self._run(plan, digest))
 
@@ -80,7 +76,7 @@ class Campaign:
         return Compared(len(mine), tuple(seed for seed in sorted(mine) if theirs.get(seed) != mine[seed]))
 
     def _shrunk(self, result: SeedResult) -> str:
-        """The line of a shorter run that violates the same checker; "" if that was not asked for, or not found."""
+        """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
         if self._trials <= 0 or self._tally.failures:
             return ""
         plan = self._wanted.applied(draw_plan(result.seed, self._wanted.transport))
@@ -96,7 +92,7 @@ class Campaign:
         return smaller.line(result.seed) if found != plan else ""
 
     def _fails_alike(self, plan: Plan, checker: str) -> bool:
-        """One trial of shrinking; after Ctrl-C nothing is tried any more."""
+        """Return whether a plan still violates `checker`. Always False after Ctrl-C."""
         if self._interrupted.asked:
             return False
         return any(failure.checker == checker for failure in quietly(lambda: self._run(plan, False)).failures)
@@ -110,14 +106,11 @@ class Campaign:
             self._told = now
             rate = self._tally.seeds / (now - start)
             failed = len(self._tally.failures)
-            self._say(f"{self._tally.seeds} seeds, {failed} failing, {rate:.1f} seeds a second")
+            self._say(f"{self._tally.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
 
 
 def quietly(run: Callable[[], SeedResult]) -> SeedResult:
-    """Run with the garbage collector off, so that it cannot act in the middle.
-
-    A world that ends collects what is left of itself.
-    """
+    """Call `run` with the garbage collector disabled, so that finalisers cannot run in mid-simulation."""
     enabled = gc.isenabled()
     gc.disable()
     try:
@@ -128,7 +121,7 @@ def quietly(run: Callable[[], SeedResult]) -> SeedResult:
 
 
 def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> Plan:
-    """A plan of fewer faults, and of the plain order of what is ready, that still fails."""
+    """Return a plan that still fails, with as few faults as possible and FIFO scheduling if that suffices."""
     faults = shrink(plan.faults, lambda kept: fails(plan.with_faults(kept)), trials_max)
     smaller = plan.with_faults(faults)
     plain = smaller.with_policy("fifo")
@@ -136,7 +129,7 @@ def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> P
 
 
 def _numbers(drawn: tuple[Fault, ...], kept: tuple[Fault, ...]) -> tuple[int, ...]:
-    """Where the kept faults stand in the seed's own schedule."""
+    """Return the indexes of the kept faults in the seed's original schedule."""
     numbers: list[int] = []
     for fault in kept:
         start = numbers[-1] + 1 if numbers else 0

@@ -1,7 +1,4 @@
-"""How many seeds a deliberate bug survives before the invariant that is meant to find it does.
-
-Owns: the measurement and its table.  Must not know: how seeds are run, or what a break replaces.
-"""
+"""Measure how many seeds the fuzzer needs to catch each mutation (deliberate bug)."""
 
 from __future__ import annotations
 
@@ -20,23 +17,23 @@ from chaos.sim.swarm.plan import draw_plan
 from chaos.sim.swarm.result import SeedResult
 
 STARTS: Final = (0, 1_000, 2_000, 3_000, 4_000)
-"""Where the campaigns of one measurement begin."""
+"""The first seed of each campaign in a measurement."""
 _ROW: Final = re.compile(r"^\| `([a-z-]+)` \|.*$", re.MULTILINE)
 SEEDS_MAX: Final = 500
 
 Runner = Callable[[Sequence[str]], AbstractContextManager[Run]]
-"""Gives a function that runs plans with these breaks in force."""
+"""Returns a function that runs plans with the named mutations applied."""
 
 
 class Hunt(Struct, frozen=True):
-    """One campaign against one break.
+    """The result of one campaign against one mutation.
 
     Attributes:
-        start: its first seed.
-        seed: the first one in which the expected invariant was violated; None if it never was.
-        seeds: how many were run.
-        also: what else was violated in that seed.
-        clean: whether the same seed without the break violates nothing; None if it was not run.
+        start: The first seed.
+        seed: The first seed that violated the expected invariant, or None.
+        seeds: The number of seeds run.
+        also: Other invariants that this seed violated.
+        clean: Whether the seed passes without the mutation. None if no seed caught it.
     """
 
     start: int
@@ -47,7 +44,7 @@ class Hunt(Struct, frozen=True):
 
 
 class Catch(Struct, frozen=True):
-    """All campaigns against one break."""
+    """The results of all campaigns against one mutation."""
 
     name: str
     checker: str
@@ -56,17 +53,17 @@ class Catch(Struct, frozen=True):
 
     @property
     def caught(self) -> bool:
-        """Whether every campaign found it, by its invariant, in a seed that is clean without it."""
+        """Whether every campaign caught the mutation with the expected checker, in a seed that otherwise passes."""
         return all(hunt.seed is not None and hunt.clean is not False for hunt in self.hunts)
 
     @property
     def seeds_median(self) -> int:
-        """Seeds until it was caught."""
+        """The median number of seeds needed to catch the mutation."""
         return int(median([hunt.seeds for hunt in self.hunts]))
 
 
 def hunt(each: Break, start: int, runner: Runner, seeds_max: int) -> Hunt:
-    """Run seeds from `start` on until the break's invariant is violated, and that one again without the break."""
+    """Run seeds from `start` until the mutation is caught, then rerun that seed without the mutation."""
     found: SeedResult | None = None
     with runner((each.name,)) as run:
         for seed in range(start, start + seeds_max):
@@ -94,7 +91,7 @@ def _violated(result: SeedResult) -> list[str]:
 def catch(
     names: Iterable[str], runner: Runner, say: Callable[[str], None], starts: Sequence[int] = STARTS
 ) -> list[Catch]:
-    """Measure these breaks, one after the other."""
+    """Measure each of the named mutations."""
     found = []
     for name in names:
         each = BREAKS[name]
@@ -105,7 +102,7 @@ def catch(
 
 
 def markdown(catches: Sequence[Catch], before: str = "") -> str:
-    """The table of the documentation; rows of `before` stay for those deliberate bugs that were not measured now."""
+    """Render the table for the documentation, keeping the rows in `before` for mutations that were not measured."""
     rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in BREAKS}
     for each in catches:
         seeds = str(each.seeds_median) if each.caught else "not always caught"

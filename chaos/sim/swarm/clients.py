@@ -1,10 +1,10 @@
-"""The clients of a simulated run: they make the planned calls, and write down what they were told.
+"""Simulated API clients that make the planned calls and record a Jepsen-style history of `op` events.
 
-Owns: making calls on time, asking again under the same request id, and the `op` events of the clients.
-Must not know: faults, or how a call travels (`chaos.scenario.backend.Api`).
+Each attempt is an `invoke` followed by `ok`, `fail` (definitely not applied) or `info` (unknown outcome). Retries reuse
+the request id. Network faults never affect clients, so they also reach isolated replicas, which must not acknowledge
+writes.
 
-Clients are outside every fault: nothing cuts them off from a replica that runs, so they also ask one that is cut off
-from all others, which must not acknowledge anything alone.
+`FailoverWorkload` adds writes and reads that are timed to coincide with leader faults.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from chaos.sim.swarm.profile import EVICTING_TAINT, SPECIAL_TAINT
 
 RETRY_S: Final = 0.5
 ATTEMPTS_MAX: Final = 4
-"""Of one call, over different replicas, while its outcome is unknown or it was certainly not done for now."""
+"""Attempts per call. A call is retried on the next replica after an unknown outcome or a retryable error."""
 
 PROMOTED: Final = 2
-"""The version whose canaries were looked at: that of the second submission."""
+"""The job version that a `promote` call promotes: the second submission."""
 
 Told = tuple[str, dict[str, Any], str]
-"""(phase, value, code) of one attempt."""
+"""(phase, value, error code) of one attempt."""
 
 
 class Clients:
-    """Carries a load plan out.
+    """Make the calls of a plan and track their outcomes.
 
     Attributes:
-        acknowledged: request id → (job, kind, index), of every write that was acknowledged.
-        unknown: request id → call, of those of which nobody knows.
-        asked: attempts made so far.
+        acknowledged: (job, call kind, log index) of each acknowledged write, by request id.
+        unknown: Writes with an unknown outcome, by request id.
+        attempts: The number of attempts so far.
     """
 
     def __init__(self, calls: tuple[Call, ...], api: Api, trace: Emitter) -> None:
@@ -46,10 +46,10 @@ class Clients:
         self.asked = 0
         self._orders: dict[str, list[tuple[int, Call]]] = {}
         self._doubtful: dict[str, None] = {}
-        """Nodes of which an order may or may not have been carried out, or still is."""
+        """Nodes with an operator request of unknown outcome."""
 
     async def run(self) -> None:
-        """Make all calls, each at its time; returns when the last has ended."""
+        """Make each call at its planned time, and wait for all of them."""
         loop = asyncio.get_running_loop()
         start = loop.time()
         async with asyncio.TaskGroup() as group:
@@ -58,13 +58,15 @@ class Clients:
                 group.create_task(self.carry_out(call))
 
     async def resolve_unknown(self) -> int:
-        """Ask for every unknown outcome again under its id; returns how many stay unknown."""
+        """Retry every write with an unknown outcome. Return how many remain unknown."""
         for call in list(self.unknown.values()):
             await self.carry_out(call)
         return len(self.unknown)
 
     def files(self) -> dict[str, dict[str, Any]]:
-        """The job file of each job whose last change was a submission that was acknowledged, and of no unknown fate."""
+        """Return the job file of each job whose last write was an acknowledged submit and that has no unknown
+        writes.
+        """
         calls = {call.request: call for call in self._calls}
         last: dict[str, tuple[int, str]] = {}
         for request, (job, _, index) in self.acknowledged.items():
@@ -74,18 +76,18 @@ class Clients:
         return {job: call.job for job, call in known.items() if call.kind == "submit"}
 
     def orders(self) -> dict[str, list[Call]]:
-        """What operators asked of each node, in the order of the log; of those where all of it is known."""
+        """Return the operator requests for each node in log order, omitting nodes with an unknown outcome."""
         known = {node: sorted(orders, key=lambda order: order[0]) for node, orders in self._orders.items()}
         return {node: [call for _, call in orders] for node, orders in known.items() if node not in self._doubtful}
 
     async def probe(self, name: str) -> bool:
-        """Submit a job that needs no place; whether that was acknowledged."""
+        """Submit a job with zero replicas, and return whether it was acknowledged."""
         job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/sim-run", "0", "0"]}
         call = Call(0, "submit", name, f"{name}.1", self._api.replicas[0], job)
         return await self.carry_out(call)
 
     async def carry_out(self, call: Call) -> bool:
-        """One call: its first replica, then others until the outcome is known; whether it was acknowledged."""
+        """Make one call, retrying on other replicas. Return whether it was acknowledged."""
         replicas = self._api.replicas
         first = replicas.index(call.replica)
         done = False
@@ -98,7 +100,7 @@ class Clients:
         return done
 
     async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
-        """(phase, whether asking again makes sense)."""
+        """Make one attempt and return (phase, whether to retry)."""
         self.asked += 1
         write = call.kind in ("submit", "stop")
         key = key_of(call)
@@ -119,7 +121,7 @@ class Clients:
             self.acknowledged[call.request] = (call.target, call.kind, value["index"])
             self.unknown.pop(call.request, None)
         elif phase == "info" and call.request not in self.acknowledged:
-            self.unknown[call.request] = call  # and stays so, should another try be refused
+            self.unknown[call.request] = call  # stays unknown even if a later attempt is rejected
 
     def _remember_order(self, call: Call, phase: str, value: dict[str, Any]) -> None:
         if phase == "info":
@@ -139,21 +141,21 @@ class Clients:
 
 
 AGAIN: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
-"""Codes of calls that were certainly not done, and may be on another replica or later."""
+"""Error codes that mean the call was not applied and can be retried."""
 
 
 def key_of(call: Call) -> str:
-    """What a call is about, as traces name it."""
+    """Return the key under which a call appears in the history."""
     if call.kind in ("submit", "stop", "promote", "read", "list"):
         return job_of(call.target)
-    if call.kind == "hand-over":
+    if call.kind == "transfer-leader":
         return "members"
-    about = {"quota": "namespace", "unquota": "namespace", "overcommit": "pool", "spare": "pool"}
+    about = {"quota": "namespace", "unquota": "namespace", "overcommit": "pool", "reset-overcommit": "pool"}
     return f"{about.get(call.kind, 'node')}/{call.target}"
 
 
 def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
-    """(path, body) of a call; no body = GET."""
+    """Return the (path, body) of a call. A body of None means GET."""
     match call.kind:
         case "submit":
             condition = {} if call.expected is None else {"expected_version": call.expected}
@@ -167,18 +169,18 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
         case "list":
             return "/v1/jobs", None
         case "quota":
-            return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.most)}}
+            return f"/v1/namespaces/{call.target}", {"put": {"allocations": str(call.limit)}}
         case "unquota":
             return f"/v1/namespaces/{call.target}/remove", {}
         case "overcommit":
-            return f"/v1/pools/{call.target}", {"overcommit": {"cpu": str(call.most)}}
-        case "spare":
+            return f"/v1/pools/{call.target}", {"overcommit": {"cpu": str(call.limit)}}
+        case "reset-overcommit":
             return f"/v1/pools/{call.target}/remove", {}
-        case "hand-over":
+        case "transfer-leader":
             return "/v1/members/transfer", {"to": call.target}
         case "label":
             return f"/v1/nodes/{call.target}/labels", {"put": {"touched": "yes"}}
-        case "taint" | "untaint" | "evict" | "relent":
+        case "taint" | "untaint" | "evict" | "unevict":
             taint = SPECIAL_TAINT if call.kind.endswith("taint") else EVICTING_TAINT
             key, _, rest = taint.partition("=")
             value, _, effect = rest.partition(":")
@@ -189,7 +191,7 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
 
 
 def told(call: Call, status: int, document: Any) -> Told:
-    """What an answer says about a call."""
+    """Classify a response as `ok`, `fail` or `info`."""
     if not isinstance(document, dict):
         return "info", {}, "not-understood"
     if status == 200 and call.kind == "list":

@@ -1,8 +1,6 @@
-"""Who may be where beside whom, by the job files alone.
+"""Check every placement in a trace against required pod affinity, anti-affinity and topology spread constraints.
 
-Owns: what required affinity and anti-affinity and hard spreading mean for one more allocation of a job, worked out
-here anew, and judging every placement of a trace by it.
-Must not know: the arithmetic by which the scheduler decides, or why anything is where it is.
+The rules are reimplemented here from the job files, independently of the scheduler.
 """
 
 from __future__ import annotations
@@ -22,16 +20,16 @@ from chaos.trace.events import Event, Trace
 REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 HARD: Final = "DoNotSchedule"
 Place = tuple[str, str]
-"""(job, node) of an attempt that has its room there."""
+"""(job, node) of a placed attempt."""
 File = Mapping[str, Any]
 
 
 class Company(Struct, frozen=True):
-    """What is said of jobs and nodes; a job's labels and rules are the same in all its versions.
+    """A reference model of the affinity rules. It assumes that a job's labels and rules never change.
 
     Attributes:
-        files: a file of each job, by the cluster's name of it.
-        nodes: node → its labels.
+        files: One job file per job, by qualified job name.
+        nodes: The labels of each node.
     """
 
     files: Mapping[str, File]
@@ -39,33 +37,37 @@ class Company(Struct, frozen=True):
 
     @property
     def ruled(self) -> bool:
-        """Whether any job cares for others."""
+        """Whether any job has an affinity or spread rule."""
         return any("affinity" in file or "topologySpreadConstraints" in file for file in self.files.values())
 
     def barred(self, job: str, node: str, there: Sequence[Place]) -> str:
-        """Why one more allocation of a job may not join those that are there, on this node; "" if it may."""
+        """Return why `job` may not place another allocation on `node`, given the existing placements, or "" if it
+        may.
+        """
         return next(self._objections(job, node, there), "")
 
     def _objections(self, job: str, node: str, there: Sequence[Place]) -> Iterator[str]:
         for term in self._terms(job, "podAntiAffinity"):
             for other, place in there:
                 if self._means(term, job, other) and self._together(term, node, place):
-                    yield f"it has to be apart from {other} on {place}"
+                    yield f"it has anti-affinity to {other} on {place}"
         for other, place in there:
             for term in self._terms(other, "podAntiAffinity"):
                 if self._means(term, other, job) and self._together(term, node, place):
-                    yield f"{other} on {place} has to be apart from it"
+                    yield f"{other} on {place} has anti-affinity to it"
         if near := self._terms(job, "podAffinity"):
             meant = [place for other, place in there if all(self._means(term, job, other) for term in near)]
             first = not meant and all(self._means(term, job, job) for term in near)
             if not first and not all(any(self._together(term, node, place) for place in meant) for term in near):
-                yield "nothing is there that it has to be near"
+                yield "no allocation there satisfies its pod affinity"
         for rule in self.files.get(job, {}).get("topologySpreadConstraints", ()):
             if rule["whenUnsatisfiable"] == HARD and (skew := self._skew(rule, job, node, there)) > rule["maxSkew"]:
-                yield f"its {rule['topologyKey']} would have {skew} more than another one"
+                yield f"its skew over {rule['topologyKey']} would be {skew}"
 
     def _skew(self, rule: Mapping[str, Any], job: str, node: str, there: Sequence[Place]) -> int:
-        """What the node's domain would have more than that which has the fewest; 0 if there are too few domains."""
+        """Return the topology skew that placing `job` on `node` would cause. Below `minDomains`, the minimum counts as
+        0.
+        """
         key = rule["topologyKey"]
         counted = [name for name in self.nodes if self._may_go(job, name)]
         each = Counter({self.nodes[name][key]: 0 for name in counted})
@@ -85,7 +87,7 @@ class Company(Struct, frozen=True):
         return terms
 
     def _means(self, term: Mapping[str, Any], owner: str, other: str) -> bool:
-        """Whether a rule of a job is about allocations of another one, or of its own."""
+        """Return whether a term of job `owner` selects the allocations of job `other`."""
         namespace, _, name = other.partition("/")
         labels = {**self.files.get(other, {}).get("labels", {}), "skerry/job": name}
         wanted: dict[str, str] = term["labelSelector"]["matchLabels"]
@@ -97,11 +99,11 @@ class Company(Struct, frozen=True):
 
 
 NOBODY: Final = Company({}, {})
-"""Where nobody cares for others."""
+"""A model without any rules."""
 
 
 def company_of(profile: Profile, load: Iterable[Call]) -> Company:
-    """What a plan says."""
+    """Build the model from a plan's profile and calls."""
     nodes = {
         name: {**shape.labels, "skerry/node": name, "skerry/pool": shape.pool}
         for name, shape in zip(profile.agent_names, profile.nodes, strict=True)
@@ -110,11 +112,11 @@ def company_of(profile: Profile, load: Iterable[Call]) -> Company:
 
 
 def misjoined(trace: Trace, company: Company) -> list[Failure]:
-    """Every placement keeps the rules between workloads at the moment it is committed; the first that does not."""
+    """Return the first placement that violated an affinity or spread rule when it was committed, if any."""
     if not company.ruled:
         return []
     changes = dict[tuple[int, str, str, int], Event]()
-    for event in trace.kind("place", "node"):  # every replica tells of it
+    for event in trace.kind("place", "node"):  # every replica emits the same event
         if (do := event.text("do")) in ("bind", "release", "register", "removed"):
             change = event.number("index"), do, event.text("allocation"), event.number("epoch")
             changes.setdefault(change, event)
@@ -122,7 +124,7 @@ def misjoined(trace: Trace, company: Company) -> list[Failure]:
     nodes = dict(company.nodes)
     for (index, do, allocation, epoch), event in sorted(changes.items(), key=lambda each: each[0][0]):
         job, node = allocation.rpartition(".")[0], event.text("node")
-        if do == "removed":  # it is in no domain any more
+        if do == "removed":  # the node no longer belongs to any topology domain
             nodes.pop(node, None)
         elif do == "register":
             nodes[node] = company.nodes[node]
@@ -130,7 +132,7 @@ def misjoined(trace: Trace, company: Company) -> list[Failure]:
             there.pop((allocation, epoch), None)
         elif why := Company(company.files, nodes).barred(job, node, list(there.values())):
             detail = f"{allocation} was placed on {node} at index {index}, though {why}"
-            return [Failure("rules-between-kept", detail, (event.ref,))]
+            return [Failure("affinity-rules", detail, (event.ref,))]
         else:
             there[allocation, epoch] = job, node
     return []

@@ -1,25 +1,19 @@
-"""Services with rules about each other: near, apart, evenly over a topology.
-
-Owns: drawing their job files.
-Must not know: when they come (`load`), what a rule means (`company`), or how it is kept.
-"""
-
 from __future__ import annotations
 
 from random import Random
 from typing import Any, Final
 
 PERCENT: Final = 30
-"""Of the seeds, have some."""
+"""Percentage of seeds that have jobs with pod affinity or spread rules."""
 TOPOLOGIES: Final = ("skerry/node", "zone")
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 
 
 def draw_company(dice: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
-    """Job files like `job`; perhaps none.
+    """Draw job files with affinity and spread rules, based on `job`. Most seeds get none.
 
-    A host, guests that have to be near it, a hermit apart from the guests and its own kind, a flock that stays in one
-    domain, and one that is spread evenly, strictly by one topology and perhaps loosely by the other.
+    ``host`` has no rules. ``guest`` has affinity to ``host``. ``hermit`` has anti-affinity to ``guest`` and itself.
+    ``flock`` has affinity to itself. ``even`` has a hard spread constraint and possibly a soft one.
     """
     if dice.randrange(100) >= PERCENT:
         return []

@@ -1,8 +1,4 @@
-"""From a profile to the configuration that production processes take.
-
-Owns: addresses, tokens and directories inside the simulation, and which setting each number of a profile becomes.
-Must not know: the simulated machines, or how processes are started.
-"""
+"""Build the production configuration of simulated replicas and agents from a profile."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ from scheduler.taints import parse_taint
 
 LINKS_PORT: Final = 7100
 API_PORT: Final = 7200
-LINK_TOKEN: Final = "simulated-link-token"  # noqa: S105  of a network that does not exist
+LINK_TOKEN: Final = "simulated-link-token"  # noqa: S105  not a real secret
 API_TOKEN: Final = "simulated-api-token"  # noqa: S105
 DATA: Final = "/data"
 TRACE: Final = "/trace"
@@ -38,23 +34,23 @@ USAGE_MS: Final = 5_000
 
 
 def links_address(name: str) -> str:
-    """Where a replica is dialed by replicas and agents: its host is named after it."""
+    """Return the address at which peers and agents reach a replica."""
     return f"{name}:{LINKS_PORT}"
 
 
 def api_address(name: str) -> str:
-    """Where a replica serves its API."""
+    """Return a replica's API address."""
     return f"{name}:{API_PORT}"
 
 
 def replica_config(profile: Profile, name: str) -> Config:
-    """The configuration of one replica; one that the profile does not know joins the others."""
+    """Return a replica's configuration. A replica that is not in the profile joins the existing cluster."""
     raft, lease, founders = profile.raft, profile.lease, profile.replica_names
     return Config(
         cluster=ClusterSection(name="sim"),
         replica=ReplicaSection(
             id=name,
-            dir=DATA,
+            data_dir=DATA,
             listen_links=links_address(name),
             listen_api=api_address(name),
             peers={each: links_address(each) for each in dict.fromkeys((*founders, name))},
@@ -69,11 +65,11 @@ def replica_config(profile: Profile, name: str) -> Config:
             read_lease_ms=raft.read_lease_ms,
             snapshot_entries=raft.snapshot_entries,
             snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
-            keep_tail_entries=raft.keep_tail_entries,
+            snapshot_catchup_entries=raft.snapshot_catchup_entries,
             segment_bytes=raft.segment_bytes,
             digest_every=DIGEST_EVERY,
         ),
-        lease=LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, delta_ms=lease.delta_ms),
+        lease=LeaseSection(duration_ms=lease.duration_ms, drift_ppm=lease.drift_ppm, fence_margin_ms=lease.delta_ms),
         security=SecuritySection(link_token=LINK_TOKEN, api_token=API_TOKEN),
         trace=TraceSection(dir=TRACE, heartbeat_sample=HEARTBEAT_SAMPLE),
         links=LinksSection(ping_ms=PING_MS),
@@ -81,7 +77,7 @@ def replica_config(profile: Profile, name: str) -> Config:
 
 
 def agent_settings(profile: Profile, name: str) -> AgentSettings:
-    """The settings of one agent; its replicas are in an order of its own, so that not all dial the same one."""
+    """Return an agent's settings. The replica list is rotated so that agents connect to different replicas."""
     number = profile.agent_names.index(name)
     node = profile.nodes[number]
     turn = number % len(profile.replica_names)

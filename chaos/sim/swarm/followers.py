@@ -1,9 +1,4 @@
-"""A program that follows the cluster's events, from one replica to the next.
-
-Owns: reading streams and going on after the last index seen, and judging what it was told
-against what the replicas' trace says was committed.
-Must not know: when it comes (`errands`), what a change means, or what breaks meanwhile.
-"""
+"""A client that watches the event stream across replica failures, and a check that it missed no event."""
 
 from __future__ import annotations
 
@@ -16,24 +11,24 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from chaos.sim.swarm.errands import Follow
+from chaos.sim.swarm.errands import Watch
 from chaos.sim.swarm.result import Failure
 from chaos.trace.events import Trace
 
 SILENT_S: Final = 7.0
-"""Beyond the heartbeats of a stream: whoever is silent for longer is left."""
+"""Reconnect after this long without data. It exceeds the stream's heartbeat interval."""
 PAUSE_S: Final = 0.3
 CHANGES: Final = ("job", "node", "place")
-"""Kinds that are judged; there are others."""
+"""The event kinds that are checked."""
 
 Change = tuple[int, str, str, str]
-"""(index, kind, what was done, what to)"""
+"""(log index, event kind, action, subject)"""
 Reads = Callable[[str, str], AsyncIterator[bytes]]
-"""Asks a replica for a path; the pieces of the answer as they arrive."""
+"""Requests a path from a replica and yields the chunks of the response."""
 
 
 class Stretch(Struct):
-    """What was told without a gap: all that changed after index `after` until `until`."""
+    """The changes received without a gap, for log indexes in (`after`, `until`]."""
 
     after: int
     until: int
@@ -41,26 +36,26 @@ class Stretch(Struct):
 
 
 class Follower:
-    """Reads until it is cancelled.
+    """Read the event stream until cancelled, resuming from the last index seen.
 
     Attributes:
-        stretches: what it was told, in order; a gap is between two.
+        ranges: The received changes. A `gap` event starts a new range.
     """
 
-    def __init__(self, follow: Follow | None, replicas: tuple[str, ...], reads: Reads) -> None:
-        self._follow = follow
+    def __init__(self, watch: Watch | None, replicas: tuple[str, ...], reads: Reads) -> None:
+        self._watch = watch
         self._replicas = replicas
         self._reads = reads
         self.stretches = [Stretch(0, 0)]
 
     async def run(self) -> None:
-        """Follow one replica until it ends or is silent, then the next."""
-        if self._follow is None:
+        """Watch one replica until it disconnects or goes silent, then move to the next."""
+        if self._watch is None:
             return
-        await asyncio.sleep(self._follow.at_ms / 1000)
-        first = self._replicas.index(self._follow.replica)
+        await asyncio.sleep(self._watch.at_ms / 1000)
+        first = self._replicas.index(self._watch.replica)
         for replica in cycle(self._replicas[first:] + self._replicas[:first]):
-            with suppress(OSError, EOFError):  # it is gone, or was silent for too long
+            with suppress(OSError, EOFError):  # disconnected or timed out
                 await self._read(replica)
             await asyncio.sleep(PAUSE_S)
 
@@ -90,7 +85,7 @@ def _change(index: int, kind: str, fields: dict[str, Any]) -> Change:
 
 
 def missed(trace: Trace, stretches: list[Stretch]) -> list[Failure]:
-    """Between two gaps a follower is told of every committed change once, in the order of the log."""
+    """Check that each range holds every committed change exactly once, in log order."""
     lives: dict[int, dict[tuple[str, str], list[Change]]] = {}
     for event in trace.kind(*CHANGES):
         if (index := event.number("index")) > 0:
@@ -101,6 +96,6 @@ def missed(trace: Trace, stretches: list[Stretch]) -> list[Failure]:
         if wanted != stretch.changes:
             pairs = zip([*wanted, None], [*stretch.changes, None], strict=False)
             one, other = next(pair for pair in pairs if pair[0] != pair[1])
-            detail = f"after index {stretch.after} a follower of events was told of {other}, and {one} was committed"
-            return [Failure("events-followed", detail)]
+            detail = f"after index {stretch.after} the event watcher received {other}, but {one} was committed"
+            return [Failure("watch-complete", detail)]
     return []

@@ -1,8 +1,4 @@
-"""An operator who has a further replica join the cluster, and removes it again.
-
-Owns: the calls for that, asked until they are done, one change after the other.
-Must not know: when somebody comes or goes (`injector`), or how a machine is started.
-"""
+"""Operator workloads that run during faults: adding and removing a replica, retiring a node and taking a backup."""
 
 from __future__ import annotations
 
@@ -19,19 +15,19 @@ PAUSE_S: Final = 0.25
 
 
 class Machines(Protocol):
-    """The machines that guests run on."""
+    """A cluster to which machines can be added."""
 
     def arrive(self, name: str) -> None:
         """Start a replica on a new machine."""
         ...
 
     def depart(self, name: str) -> None:
-        """Switch the machine off for good."""
+        """Power a machine off permanently."""
         ...
 
 
 class Guests:
-    """Whoever comes and goes, in order."""
+    """Add and remove extra replicas, one membership change at a time."""
 
     def __init__(self, api: Api, machines: Machines) -> None:
         self._api = api
@@ -39,15 +35,15 @@ class Guests:
         self._last: asyncio.Task[None] | None = None
 
     def come(self, name: str, *, observes: bool = False) -> None:
-        """Have `name` join, as soon as the cluster takes it in; who observes never votes."""
+        """Queue adding `name` to the cluster. With `learner`, it never becomes a voter."""
         self._next(self._join(name, observes))
 
     def go(self, name: str) -> None:
-        """Have `name` removed, as soon as the cluster can; it serves until then."""
+        """Queue removing `name`. It keeps running until the removal succeeds."""
         self._next(self._leave(name))
 
     async def settled(self, within_s: float) -> bool:
-        """Whether everybody has come and gone within that time."""
+        """Return whether all queued changes finished within this time."""
         if self._last is not None:
             await asyncio.wait([self._last], timeout=within_s)
         return self._last is None or self._last.done()
@@ -71,7 +67,7 @@ class Guests:
         self._machines.depart(name)
 
     async def _ask(self, path: str, body: dict[str, Any]) -> None:
-        """Ask one replica after another until it is done; a removal whose end was not seen finds nobody."""
+        """Retry a request on each replica in turn. ``no-such-member`` means that an earlier removal succeeded."""
         for replica in cycle(self._api.replicas):
             try:
                 answer = await self._api.ask(replica, path, body=body, timeout_s=ASK_S)

@@ -1,7 +1,7 @@
-"""Carrying out the faults of a plan, as leases that end.
+"""The nemesis: inject and heal a plan's faults on schedule, and record them in the trace.
 
-Owns: when each fault begins and ends, its `fault` and `heal` events, and that no fault undoes another's work.
-Must not know: the load, the phases of a run, or how the simulated machines do what they are told.
+Overlapping faults never undo each other. For example, a machine restarts only when the last fault that keeps it down
+has ended.
 """
 
 from __future__ import annotations
@@ -11,114 +11,114 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, Protocol
 
 from chaos.scenario.backend import Emitter
-from chaos.sim.links import CUT, MS, US, Impairment
+from chaos.sim.links import CUT, US, Impairment
 from chaos.sim.swarm.guests import Guests
 from chaos.sim.swarm.kinds import KINDS, Fault
 from chaos.sim.swarm.targets import Pair, links_of, links_told, resolved
 
 RULE: Final = {"rule": "simulator"}
 LOOK_S: Final = 0.01
-"""How soon another leader is noticed."""
+"""Interval for polling for a new leader."""
 CUT_OFF, GONE = 1_000, 2_000
-"""A succession is two faults, one after the other; added to its number.  An abdication is the first of them."""
+"""Offsets added to a leader fault's number to identify its sub-faults: the isolation and the power loss."""
 HANDED_OVER_S: Final = 0.15
-"""So long an abdication waits for somebody who stands."""
+"""How long ``interrupt-transfer`` waits for the transfer target to campaign."""
 MOMENT_S: Final = 0.000_2
-"""Less than a call for votes needs to get to anybody."""
+"""Polling interval for that campaign. It is below the minimum latency of a vote request."""
 
 
 class Stage(Protocol):
-    """The simulated machines, as faults see them.  Every call takes effect at once and may be repeated."""
+    """The cluster operations that faults need. Each takes effect immediately and is safe to repeat."""
 
     replicas: tuple[str, ...]
     agents: tuple[str, ...]
 
     def leader(self) -> str | None:
-        """Who leads the highest term among the replicas that run."""
+        """Return the running leader with the highest term, if any."""
         ...
 
     def is_contested(self) -> bool:
-        """Whether a replica stands for election in a later term than the one that somebody leads."""
+        """Return whether a candidate is campaigning in a higher term than the current leader's."""
         ...
 
     def impair(self, name: str, pairs: Sequence[Pair], impairment: Impairment) -> None:
-        """Put an impairment on links, under a name."""
+        """Apply a named impairment to links."""
         ...
 
     def heal(self, name: str) -> None:
-        """Take it off."""
+        """Remove a named impairment."""
         ...
 
     def reset(self, pairs: Sequence[Pair]) -> None:
-        """Break the connections that the first of each pair dialled to the second."""
+        """Reset the connections that the first machine of each pair opened to the second."""
         ...
 
     def crash(self, name: str, process: str = "") -> None:
-        """SIGKILL a machine's replica or agent, or its process of that name; harmless if it does not run."""
+        """SIGKILL a machine's replica or agent, or the named process. Does nothing if it is not running."""
         ...
 
     def tear(self, name: str, step: int) -> None:
-        """Kill a node's sandboxer in the middle of the next such step; see `chaos.sim.syscalls.STEPS`."""
+        """Kill a node's sandboxer at its next crash point of this index."""
         ...
 
     def stop(self, name: str) -> None:
-        """Tell a replica to end."""
+        """Ask a replica to shut down gracefully."""
         ...
 
     def stop_agent(self, name: str) -> None:
-        """Tell a node's agent to end."""
+        """Ask a node's agent to shut down gracefully."""
         ...
 
     def equip(self, name: str, millicores: int) -> None:
-        """Configure a node's next agent for so many processors."""
+        """Set the CPU capacity that the node's agent reports after its next start."""
         ...
 
     def power_off(self, name: str) -> None:
-        """Crash everything on a machine and lose what was not synced."""
+        """Cut a machine's power, killing its processes and dropping unsynced data."""
         ...
 
     def boot(self, name: str) -> None:
-        """Power on, and start what should run there and does not."""
+        """Power a machine on and start its process if it is not running."""
         ...
 
     def pause(self, name: str) -> None:
-        """Let a machine stand still."""
+        """Pause a machine."""
         ...
 
     def resume(self, name: str) -> None:
-        """Let it go on."""
+        """Resume a paused machine."""
         ...
 
     def wipe(self, name: str) -> None:
-        """Empty a machine's disk; a replica's must be off, a node's agent and sandboxer are killed."""
+        """Erase a machine's disk. A replica must be powered off first. A node's agent and sandboxer are killed."""
         ...
 
     def rot(self, name: str) -> bool:
-        """Change a synced byte of a machine's log; it must be off.  False if there is none."""
+        """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
         ...
 
     def disk_fault(self, name: str, kind: str, amount: int) -> None:
-        """Put ``slow-disk`` (ms), ``hung-disk``, ``full-disk``, ``failing-disk`` or ``failing-journal`` into force."""
+        """Start a disk fault. `amount` is the extra latency in milliseconds for ``slow-disk``."""
         ...
 
     def disk_heal(self, name: str, kind: str) -> None:
-        """End it."""
+        """End a disk fault."""
         ...
 
     def step_clock(self, name: str, by_ms: int) -> None:
-        """Let wall time jump."""
+        """Step a machine's wall clock."""
         ...
 
     def drift_clock(self, name: str, ppm: int | None) -> None:
-        """Let all clocks of a machine run at another rate; None = its usual one."""
+        """Set a machine's clock drift. None restores its normal rate."""
         ...
 
 
 class Injector:
-    """Fires and ends faults.
+    """Inject and heal faults.
 
     Attributes:
-        fired: how many have begun.
+        fired: The number of faults injected so far.
     """
 
     def __init__(self, stage: Stage, trace: Emitter, guests: Guests) -> None:
@@ -129,16 +129,16 @@ class Injector:
         self._down: dict[str, set[int]] = {}
         self._still: dict[str, set[int]] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        """Of faults that go on doing something."""
+        """Background tasks of faults that act repeatedly or wait for a condition."""
         self._invited: tuple[str, ...] = ()
-        """Guests of this schedule, there or not: who is cut off from all others is so from them, too."""
+        """Replicas that this schedule adds at some point. Isolating a machine also cuts it off from them."""
         self.fired = 0
 
     async def run(self, faults: Sequence[Fault]) -> None:
-        """Carry a schedule out; returns when the last fault has ended."""
+        """Run a fault schedule until its last fault has ended."""
         loop = asyncio.get_running_loop()
         start = loop.time()
-        self._invited = tuple(dict.fromkeys(fault.nodes[0] for fault in faults if fault.kind == "guest"))
+        self._invited = tuple(dict.fromkeys(fault.nodes[0] for fault in faults if fault.kind == "add-member"))
         moments = [(fault.at_ms, 1, number) for number, fault in enumerate(faults)]
         moments += [(fault.at_ms + fault.for_ms, 0, number) for number, fault in enumerate(faults)]
         for at_ms, begins, number in sorted(moments):
@@ -149,28 +149,28 @@ class Injector:
                 self.end(number)
 
     def fire(self, number: int, fault: Fault) -> None:
-        """Put one fault into force."""
+        """Inject one fault."""
         leader = self._stage.leader()
         if leader not in self._stage.replicas:
-            leader = None  # a guest leads: its machine is nobody's to break
+            leader = None  # a temporary member leads, and faults never target its machine
         fault = resolved(fault, leader, self._stage.replicas)
         self._in_force[number] = fault
         if KINDS[fault.kind].group == "leaders":
-            work = self._succeed(number, fault) if fault.kind == "succession" else self._abdicate(number, fault)
+            work = self._succeed(number, fault) if fault.kind == "kill-successor" else self._abdicate(number, fault)
             self._tasks[number] = asyncio.get_running_loop().create_task(work)
             return
         self.fired += 1
         self._tell("fault", number, fault)
         if KINDS[fault.kind].group == "network":
             self._break_links(number, fault)
-        elif fault.kind == "guest":
+        elif fault.kind == "add-member":
             self._guests.come(fault.nodes[0], observes=bool(fault.amount))
         else:
             for name in fault.nodes:
                 self._break(number, fault, name)
 
     def end(self, number: int) -> None:
-        """End one fault; harmless if it is not in force."""
+        """Heal one fault if it is active."""
         fault = self._in_force.pop(number, None)
         if fault is None:
             return
@@ -182,7 +182,7 @@ class Injector:
             return
         if KINDS[fault.kind].group == "network":
             self._stage.heal(_name(number))
-        elif fault.kind == "guest":
+        elif fault.kind == "add-member":
             self._guests.go(fault.nodes[0])
         else:
             for name in fault.nodes:
@@ -190,7 +190,7 @@ class Injector:
         self._tell("heal", number, fault)
 
     def end_all(self, keep: Iterable[str] = ()) -> None:
-        """End every fault in force but those that hit machines of `keep` alone."""
+        """Heal all active faults, except those that affect only machines in `keep`."""
         kept = set(keep)
         for number, fault in list(self._in_force.items()):
             if not fault.nodes or not kept.issuperset((*fault.nodes, *fault.others)):
@@ -228,17 +228,17 @@ class Injector:
     # -- leaders ------------------------------------------------------------------------------
 
     async def _succeed(self, number: int, fault: Fault) -> None:
-        """Cut the leader off until another one has led for a moment; then have it back, and the other one gone."""
+        """Isolate the leader until a successor has led briefly, then reconnect it and cut the successor's power."""
         self.fire(CUT_OFF + number, Fault("isolate", 0, 0, fault.nodes))
         others = [name for name in self._stage.replicas if name not in fault.nodes]
-        while (heir := self._stage.leader()) not in others:  # noqa: ASYNC110  seen from outside: nobody tells
+        while (heir := self._stage.leader()) not in others:  # noqa: ASYNC110  there is no event to await
             await asyncio.sleep(LOOK_S)
         await asyncio.sleep(fault.amount / 1000)
         self.end(CUT_OFF + number)
         self.fire(GONE + number, Fault("power", 0, 0, (heir,)))
 
     async def _abdicate(self, number: int, fault: Fault) -> None:
-        """Cut the leader off when somebody stands against it, as whom it has told to does; or when nobody did."""
+        """Isolate the leader as soon as its transfer target campaigns, or after a timeout."""
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + HANDED_OVER_S
         while not self._stage.is_contested() and loop.time() < ends_s:  # noqa: ASYNC110  as above
@@ -267,14 +267,14 @@ class Injector:
                     stage.crash(name, "both")
                 else:
                     stage.wipe(name)
-            case "tear-sandboxer":
+            case "kill-sandboxer-midstep":
                 stage.tear(name, fault.amount)
-            case "power" | "power-agent" | "power-all" | "wipe" | "rot":
+            case "power" | "power-agent" | "power-all" | "wipe" | "bit-rot":
                 self._down.setdefault(name, set()).add(number)
                 stage.power_off(name)
                 if fault.kind == "wipe":
                     stage.wipe(name)
-                elif fault.kind == "rot":
+                elif fault.kind == "bit-rot":
                     stage.rot(name)
             case "pause" | "stall":
                 self._still.setdefault(name, set()).add(number)
@@ -306,7 +306,7 @@ class Injector:
             stage.boot(name)
 
     def _tell(self, event: str, number: int, fault: Fault) -> None:
-        """One event a machine that is hit itself, one for a fault of links."""
+        """Emit one trace event per affected machine, or a single event for a network fault."""
         args: dict[str, Any] = {"amount": fault.amount, "fault": fault.kind}
         if fault.others:
             args |= {"groups": [fault.nodes, fault.others]}
@@ -330,11 +330,11 @@ WORDS: Final = {
     "power-agent": "kill",
     "power-all": "kill",
     "wipe": "kill",
-    "rot": "kill",
+    "bit-rot": "kill",
     "stall": "pause",
     "one-way-partition": "cut",
 }
-"""Where the trace's own word for what happened to a process or link is another one."""
+"""Fault kinds that appear in the trace under a more general kind."""
 
 
 def _name(number: int) -> str:
@@ -342,7 +342,7 @@ def _name(number: int) -> str:
 
 
 def impairment_of(fault: Fault) -> Impairment:
-    """What a network fault does to each link that it hits."""
+    """Return the impairment that a network fault applies to each affected link."""
     match fault.kind:
         case "delay":
             return Impairment(delay_ns=fault.amount * US, jitter_ns=fault.amount * US // 2)
@@ -351,6 +351,3 @@ def impairment_of(fault: Fault) -> Impairment:
         case "throttle":
             return Impairment(bytes_per_s=fault.amount)
     return CUT
-
-
-__all__ = ["MS", "Injector", "Stage", "impairment_of"]

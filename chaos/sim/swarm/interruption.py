@@ -1,12 +1,3 @@
-"""Ctrl-C, taken between seeds.
-
-Owns: the signal's handler while a campaign runs.  Must not know: campaigns.
-
-An exception in the middle of a simulated step could be caught by whatever code is simulated at that
-moment, as a failure of its own.  So the first Ctrl-C is only noted, and a seed ends as it would; the
-second one is an ordinary KeyboardInterrupt.
-"""
-
 from __future__ import annotations
 
 import signal
@@ -17,13 +8,13 @@ from types import FrameType
 
 
 class Interruption:
-    """Whether an end was asked for."""
+    """Records whether Ctrl-C was pressed."""
 
     def __init__(self) -> None:
         self.asked = False
 
     def note(self, number: int, frame: FrameType | None) -> None:
-        """The signal's handler."""
+        """Handle SIGINT: record the first one, and raise KeyboardInterrupt on the second."""
         if self.asked:
             raise KeyboardInterrupt
         self.asked = True
@@ -31,7 +22,10 @@ class Interruption:
 
 @contextmanager
 def interruption() -> Iterator[Interruption]:
-    """Note Ctrl-C until the end of the context; in another thread than the main one nothing can be noted."""
+    """Defer the first Ctrl-C, so that the current seed can finish. Has no effect outside the main thread.
+
+    Otherwise simulated code could catch the KeyboardInterrupt and report it as its own failure.
+    """
     noted = Interruption()
     if threading.current_thread() is not threading.main_thread():
         yield noted

@@ -1,7 +1,7 @@
-"""Every kind of fault there is, and how one of it is drawn.
+"""The fuzzer's fault kinds, and drawing a fault schedule from a seed.
 
-Owns: the table of kinds: name, what it does in words, whom it hits for how long.
-Must not know: how many of them make a schedule (`schedule`), or how one is carried out (`injector`).
+A schedule is a plain list of faults, each active from `at_ms` for `for_ms`, so it can be saved, shrunk and replayed.
+Each seed uses only a few kinds (swarm testing). The role ``leader`` is resolved when the fault is injected.
 """
 
 from __future__ import annotations
@@ -15,17 +15,16 @@ from msgspec import Struct
 from chaos.sim.swarm.profile import Profile
 
 SANDBOXER_STEPS: Final = 5
-"""Of `chaos.sim.syscalls.STEPS`."""
+"""The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
 GUEST: Final = "g1"
 QUIET_MS: Final = 2_000
-"""Before the first fault: the cluster is founded and has a leader."""
+"""No fault starts before this time, so that the cluster can elect a leader."""
 
 
 class Fault(Struct, frozen=True, omit_defaults=True):
-    """One fault with its lease.
+    """One scheduled fault.
 
-    `nodes` and `others` are machine names, or ``leader``; which of them matter depends on the kind.
-    `amount` is in the unit that the kind says (microseconds, permille, ppm, milliseconds, bytes a second).
+    `nodes` and `others` hold machine names or ``leader``. Their meaning, and the unit of `amount`, depend on the kind.
     """
 
     kind: str
@@ -37,7 +36,7 @@ class Fault(Struct, frozen=True, omit_defaults=True):
 
 
 class Kind(Struct, frozen=True):
-    """A kind of fault: what it does, in words for the documentation, and how it is drawn."""
+    """A fault kind: its name, group, description for the documentation and generator."""
 
     name: str
     group: str
@@ -49,19 +48,19 @@ class Kind(Struct, frozen=True):
 
 
 def _window(dice: Random, profile: Profile, least_ms: int, most_ms: int) -> tuple[int, int]:
-    """(start, length) within phase one."""
+    """Draw (start, duration) within the fault phase."""
     length = dice.randint(least_ms, most_ms)
     return dice.randint(QUIET_MS, max(QUIET_MS + 1, profile.safety_ms - length)), length
 
 
 def _long(dice: Random, profile: Profile) -> tuple[int, int]:
-    """Long enough for leases to run out and others to be elected."""
+    """Draw a window long enough for elections and lease expiry."""
     longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
     return _window(dice, profile, 2 * profile.raft.election_timeout_ms, longest)
 
 
 def _replica(dice: Random, profile: Profile) -> str:
-    """The leader as often as any other."""
+    """Pick a replica by name, or the role ``leader``."""
     return dice.choice(("leader", *profile.replica_names))
 
 
@@ -78,7 +77,7 @@ def _any(dice: Random, profile: Profile) -> str:
 
 
 def _halves(dice: Random, profile: Profile) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Everybody on one of two sides, each with a replica."""
+    """Split all machines into two groups, each with at least one replica."""
     replicas = list(profile.replica_names)
     dice.shuffle(replicas)
     cut = dice.randint(1, len(replicas) - 1)
@@ -97,7 +96,7 @@ def _partition(kind: str) -> Callable[[Random, Profile], Fault]:
 
 
 def _bridge(dice: Random, profile: Profile) -> Fault:
-    """Two halves of the replicas that only one of them joins; `others` holds the second half."""
+    """Draw two halves of the replicas that are connected only through one remaining replica."""
     replicas = list(profile.replica_names)
     dice.shuffle(replicas)
     middle = 1 + (len(replicas) - 1) // 2
@@ -105,7 +104,7 @@ def _bridge(dice: Random, profile: Profile) -> Fault:
 
 
 def _ring(dice: Random, profile: Profile) -> Fault:
-    """Every replica hears its two neighbours of this order only: each sees a majority of five, no two the same."""
+    """Draw a ring in which each replica reaches only its neighbours. With five, each sees a different majority."""
     order = list(profile.replica_names)
     dice.shuffle(order)
     return Fault("ring", *_long(dice, profile), tuple(order))
@@ -118,7 +117,7 @@ def _flap(dice: Random, profile: Profile) -> Fault:
 
 
 def _on(kind: str, who: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
-    """A fault of one machine for long."""
+    """Return a generator of long faults on one machine."""
 
     def draw(dice: Random, profile: Profile) -> Fault:
         return Fault(kind, *_long(dice, profile), (who(dice, profile),))
@@ -127,26 +126,26 @@ def _on(kind: str, who: Callable[[Random, Profile], str]) -> Callable[[Random, P
 
 
 def leader_alone(dice: Random, profile: Profile) -> Fault:
-    """Whoever leads then is cut off from everybody: the others elect, and what it has taken alone is replaced."""
+    """Draw an isolation of the current leader, whose uncommitted entries will then be overwritten."""
     return Fault("isolate", *_long(dice, profile), ("leader",))
 
 
 def succession(dice: Random, profile: Profile) -> Fault:
-    """Whoever leads then comes back, with what it has taken alone, to a cluster whose newest leader is gone.
+    """Draw a fault in which an isolated leader returns just as its successor loses power.
 
-    Only so do logs meet of which one is longer and the other one newer.
+    This produces an election between a longer log and a newer log.
     """
     timeout_ms = profile.raft.election_timeout_ms
     window = _window(dice, profile, 4 * timeout_ms, 5 * timeout_ms)
-    return Fault("succession", *window, ("leader",), amount=dice.choice((0, 20, 100, 400)))
+    return Fault("kill-successor", *window, ("leader",), amount=dice.choice((0, 20, 100, 400)))
 
 
 def abdication(dice: Random, profile: Profile) -> Fault:
-    """Whoever leads then hands over, and is cut off before it hears that its successor stands.
+    """Draw a fault in which the leader transfers leadership and is isolated before it sees the new election.
 
-    Only so does a leader go on, for as long as it may, after it has let another one begin at once.
+    The old leader then keeps acting as leader while its successor is already elected.
     """
-    return Fault("abdication", *_long(dice, profile), ("leader",))
+    return Fault("interrupt-transfer", *_long(dice, profile), ("leader",))
 
 
 def _cut(dice: Random, profile: Profile) -> Fault:
@@ -159,7 +158,7 @@ def _cut(dice: Random, profile: Profile) -> Fault:
 
 
 def _link(kind: str, amounts: Callable[[Random, Profile], int]) -> Callable[[Random, Profile], Fault]:
-    """A fault of the quality of some machines' links, in both directions."""
+    """Return a generator of faults that degrade the links of some machines in both directions."""
 
     def draw(dice: Random, profile: Profile) -> Fault:
         everybody = (*profile.replica_names, *profile.agent_names)
@@ -174,7 +173,7 @@ def _link(kind: str, amounts: Callable[[Random, Profile], int]) -> Callable[[Ran
 
 
 def _brief(kind: str, who: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
-    """A machine or process that is away for a moment up to a few leases."""
+    """Return a generator of outages that last from 50 ms to two lease durations."""
 
     def draw(dice: Random, profile: Profile) -> Fault:
         longest = 2 * profile.lease.duration_ms
@@ -194,9 +193,9 @@ def _power_all(dice: Random, profile: Profile) -> Fault:
 
 
 def _tear(dice: Random, profile: Profile) -> Fault:
-    """It takes until the next such step, and lasts no time."""
+    """Draw a sandboxer crash at a random crash point. It takes effect when that point is next reached."""
     at, length = _window(dice, profile, 50, 2_000)
-    return Fault("tear-sandboxer", at, length, (_agent(dice, profile),), amount=dice.randrange(SANDBOXER_STEPS))
+    return Fault("kill-sandboxer-midstep", at, length, (_agent(dice, profile),), amount=dice.randrange(SANDBOXER_STEPS))
 
 
 def _journal(dice: Random, profile: Profile) -> Fault:
@@ -204,7 +203,7 @@ def _journal(dice: Random, profile: Profile) -> Fault:
 
 
 def _stall(dice: Random, profile: Profile) -> Fault:
-    """Long enough for the node to be declared lost and its work to begin elsewhere."""
+    """Draw a pause long enough for the node to be declared lost and its allocations to be replaced."""
     lease_ms = profile.lease.duration_ms
     return Fault("stall", *_window(dice, profile, lease_ms + 3_500, 2 * lease_ms + 5_000), (_agent(dice, profile),))
 
@@ -239,33 +238,31 @@ def _any_named(dice: Random, profile: Profile) -> str:
 
 
 def _herd(dice: Random, profile: Profile) -> Fault:
-    """All agents lose all replicas at once, and find them again at once, perhaps when all were due to be lost."""
+    """Draw an outage between all agents and all replicas, possibly long enough for every lease to expire."""
     longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
     least = dice.choice((200, longest - 1_000))
-    return Fault("herd", *_window(dice, profile, least, longest), profile.agent_names)
+    return Fault("isolate-agents", *_window(dice, profile, least, longest), profile.agent_names)
 
 
 def _guest(dice: Random, profile: Profile) -> Fault:
-    """Long enough to catch up, vote, and perhaps lead; or only to learn."""
+    """Draw a temporary extra replica, either a learner or a voter that has time to catch up and lead."""
     window = _window(dice, profile, 2_000, profile.safety_ms // 2)
-    return Fault("guest", *window, (GUEST,), amount=dice.choice((0, 1)))
+    return Fault("add-member", *window, (GUEST,), amount=dice.choice((0, 1)))
 
 
+# Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
 _ALL: Final = (
-    Kind("partition", "network", "two halves hear nothing of each other", _partition("partition")),
     Kind(
-        "one-way-partition",
-        "network",
-        "the second half hears nothing of the first, and is heard",
-        _partition("one-way-partition"),
+        "interrupt-transfer",
+        "leaders",
+        "the leader is isolated just as the target of its leadership transfer campaigns",
+        abdication,
     ),
-    Kind("bridge", "network", "two halves of the replicas that one replica alone joins", _bridge),
-    Kind("ring", "network", "each replica hears its two neighbours only: majorities that differ", _ring),
-    Kind("flap", "network", "a partition that comes and goes", _flap),
-    Kind("isolate", "network", "one machine is cut off from all others, both ways", _on("isolate", _any)),
-    Kind("deaf", "network", "one machine hears nobody, and is heard", _on("deaf", _any)),
-    Kind("mute", "network", "one machine is heard by nobody, and hears", _on("mute", _any)),
-    Kind("cut", "network", "one-way cuts from one machine to some others", _cut),
+    Kind("bridge", "network", "two halves of the replicas are connected only through one replica", _bridge),
+    Kind("clock-drift", "clock", "a machine's clocks drift more than leases allow for (ppm)", _clock_drift),
+    Kind("clock-step", "clock", "a machine's wall clock jumps, and later jumps back (ms)", _clock_step),
+    Kind("cut", "network", "packets from one machine to some others are dropped", _cut),
+    Kind("drop-inbound", "network", "all packets to one machine are dropped", _on("drop-inbound", _any)),
     Kind(
         "delay",
         "network",
@@ -273,102 +270,112 @@ _ALL: Final = (
         _link("delay", lambda d, p: d.randint(5_000, 150_000)),
     ),
     Kind(
+        "failing-disk",
+        "disk",
+        "a replica's write or sync fails; it exits and is restarted",
+        _disk("failing-disk", lambda d: 0),
+    ),
+    Kind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
+    Kind("flap", "network", "a partition is repeatedly applied and healed (period, ms)", _flap),
+    Kind("full-disk", "disk", "a replica's disk is full", _disk("full-disk", lambda d: 0)),
+    Kind(
+        "add-member",
+        "members",
+        "an extra replica joins as a learner (1) or voter (0) and is later removed",
+        _guest,
+    ),
+    Kind("isolate-agents", "network", "all agents are cut off from all replicas, then reconnect at once", _herd),
+    Kind("hung-disk", "disk", "a replica's syncs block", _disk("hung-disk", lambda d: 0)),
+    Kind("isolate", "network", "one machine is cut off from all others in both directions", _on("isolate", _any)),
+    Kind("kill", "process", "a replica is killed and later restarted", _brief("kill", _replica)),
+    Kind("kill-agent", "process", "an agent is killed; its sandboxer keeps running", _brief("kill-agent", _agent)),
+    Kind(
+        "kill-node",
+        "process",
+        "a node's agent and sandboxer are killed; the agent is later restarted",
+        _brief("kill-node", _agent),
+    ),
+    Kind(
+        "kill-sandboxer", "process", "a sandboxer is killed; its agent starts another", _brief("kill-sandboxer", _agent)
+    ),
+    Kind(
         "loss",
         "network",
         "segments are lost on some machines' links (permille)",
         _link("loss", lambda d, p: d.randint(50, 400)),
     ),
+    Kind("drop-outbound", "network", "all packets from one machine are dropped", _on("drop-outbound", _any)),
     Kind(
-        "throttle",
+        "one-way-partition",
         "network",
-        "little bandwidth on some machines' links (bytes a second)",
-        _link("throttle", lambda d, p: d.randint(8_000, 100_000)),
+        "packets from one group to the other are dropped",
+        _partition("one-way-partition"),
     ),
+    Kind("partition", "network", "the cluster is split into two groups", _partition("partition")),
+    Kind("pause", "process", "a machine is paused while its clock keeps running", _brief("pause", _any)),
+    Kind("power", "machine", "a replica's machine loses power and all unsynced bytes", _brief("power", _replica)),
+    Kind(
+        "power-agent", "machine", "a node's machine loses power, killing its workloads", _brief("power-agent", _agent)
+    ),
+    Kind("power-all", "machine", "all replicas lose power at once", _power_all),
+    Kind("refuse", "network", "a machine refuses new connections and resets existing ones", _on("refuse", _any)),
     Kind(
         "reset",
         "network",
-        "connections of a machine are reset, over and over (period, ms)",
+        "some machines' connections are reset repeatedly (period, ms)",
         _link("reset", lambda d, p: d.randint(300, 2_000)),
     ),
-    Kind("refuse", "network", "a machine refuses new connections and resets those it has", _on("refuse", _any)),
-    Kind("herd", "network", "all agents lose all replicas, and come back together", _herd),
-    Kind("kill", "process", "a replica's process is killed, and started again at the end", _brief("kill", _replica)),
-    Kind("kill-agent", "process", "an agent's process is killed; its sandboxer goes on", _brief("kill-agent", _agent)),
-    Kind(
-        "kill-sandboxer", "process", "a sandboxer is killed; its agent starts another", _brief("kill-sandboxer", _agent)
-    ),
-    Kind(
-        "kill-node",
-        "process",
-        "agent and sandboxer of a node are killed at once; an agent comes back at the end",
-        _brief("kill-node", _agent),
-    ),
-    Kind("tear-sandboxer", "process", "a sandboxer is killed in the middle of a step (its number)", _tear),
     Kind(
         "restart",
         "process",
-        "a replica is told to end, hands over if it leads, and is started again at the end",
+        "a replica shuts down gracefully, transferring leadership, and is later restarted",
         _brief("restart", _replica),
     ),
-    Kind("upgrade", "process", "an agent is told to end; the next one offers other processors (millicores)", _upgrade),
-    Kind("pause", "process", "a machine stands still, its clock does not", _brief("pause", _any)),
-    Kind("stall", "process", "a node's machine stands still for longer than its lease; then its work goes on", _stall),
-    Kind("power", "machine", "a replica's machine loses power and all unsynced bytes", _brief("power", _replica)),
+    Kind("ring", "network", "each replica reaches only its two neighbours", _ring),
     Kind(
-        "power-agent", "machine", "a node's machine loses power: its workloads are gone", _brief("power-agent", _agent)
-    ),
-    Kind("power-all", "machine", "all replicas lose power at once", _power_all),
-    Kind(
-        "wipe",
+        "bit-rot",
         "disk",
-        "a replica comes back with an empty disk (fewer than half of them in a run)",
-        _brief("wipe", _named),
+        "a synced byte of a stopped replica's log is corrupted (only a minority per run)",
+        _brief("bit-rot", _named),
     ),
-    Kind(
-        "wipe-agent",
-        "disk",
-        "a node's agent and sandboxer are killed, and come back to an empty directory",
-        _brief("wipe-agent", _agent),
-    ),
-    Kind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
-    Kind("rot", "disk", "a synced byte of a replica's log changes while it is down (likewise)", _brief("rot", _named)),
     Kind(
         "slow-disk",
         "disk",
         "every sync of a replica takes longer (ms)",
         _disk("slow-disk", lambda d: d.randint(20, 400)),
     ),
-    Kind("hung-disk", "disk", "no sync of a replica returns", _disk("hung-disk", lambda d: 0)),
-    Kind("full-disk", "disk", "nothing more fits on a replica's disk", _disk("full-disk", lambda d: 0)),
+    Kind("stall", "process", "a node is paused for longer than its lease, then its workloads resume", _stall),
     Kind(
-        "failing-disk",
-        "disk",
-        "a write of a replica fails; the process stops, and is started again",
-        _disk("failing-disk", lambda d: 0),
-    ),
-    Kind("clock-step", "clock", "a machine's wall clock jumps, and back at the end (ms)", _clock_step),
-    Kind("clock-drift", "clock", "a machine's clocks run beyond the leases' bound (ppm)", _clock_drift),
-    Kind(
-        "succession",
+        "kill-successor",
         "leaders",
-        "the leader is cut off until another one has led for a moment (ms); then that one loses power",
+        "the leader is isolated until a successor has led briefly (ms); then the successor loses power",
         succession,
     ),
     Kind(
-        "abdication",
-        "leaders",
-        "the leader is cut off at the moment when the successor that it has chosen stands for election",
-        abdication,
+        "kill-sandboxer-midstep", "process", "a sandboxer is killed at a crash point in a launch or exit (index)", _tear
     ),
     Kind(
-        "guest",
-        "members",
-        "a further replica joins the cluster, as an observer (1) or to vote, and is removed at the end",
-        _guest,
+        "throttle",
+        "network",
+        "limited bandwidth on some machines' links (bytes/s)",
+        _link("throttle", lambda d, p: d.randint(8_000, 100_000)),
+    ),
+    Kind("upgrade", "process", "an agent is restarted with a different CPU capacity (millicores)", _upgrade),
+    Kind(
+        "wipe",
+        "disk",
+        "a replica restarts with an empty disk (only a minority per run)",
+        _brief("wipe", _named),
+    ),
+    Kind(
+        "wipe-agent",
+        "disk",
+        "a node's agent and sandboxer restart with an empty data directory",
+        _brief("wipe-agent", _agent),
     ),
 )
 
 KINDS: Final = {kind.name: kind for kind in _ALL}
-LOSING: Final = ("wipe", "rot")
+LOSING: Final = ("wipe", "bit-rot")
 UNBOUNDED: Final = ("clock-drift", "pause", "stall")
-"""With these, at most one *effect* is promised, no longer at most one process (DESIGN.md §6)."""
+"""With these faults an allocation may briefly have two processes. Fencing still guarantees a single writer."""

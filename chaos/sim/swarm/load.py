@@ -1,11 +1,8 @@
-"""The load as data: what clients ask of the cluster, and when.
+"""Generate the client workload of a seed: a timed list of API calls.
 
-Owns: the kinds of calls and drawing a plan of them from the seed.
-Must not know: how a call is made (`clients`), or what is broken meanwhile.
-
-A plan holds at least fifty different jobs of every kind there is: batch and service, `keep` and
-`stop`, with priorities, selectors and tolerations, and one that fits nowhere for now.  Some calls
-are made twice under one request id, as a caller does that got no answer.
+Every workload has at least 50 batch and service jobs, with varied priorities, selectors and tolerations. Some seeds add
+special cases such as rollouts, preemption, gangs, quotas, cron jobs and affinity rules. Some calls are sent twice with
+the same request id, to test idempotency.
 """
 
 from __future__ import annotations
@@ -22,64 +19,67 @@ from chaos.sim.swarm.profile import EVICTING_TAINT, FPGA, SPECIAL_TAINT, ZONES, 
 from chaos.sim.swarm.rivals import draw_rivals
 
 JOBS: Final = 50
-"""Of a plan, at least; what special situations need counts, and plain ones make up the number."""
+"""Minimum number of jobs per plan. Ordinary jobs fill whatever the special cases leave."""
 COPIES: Final = (0, 0, 0, 0, 0, 0, 1, 1, 1, 2)
-"""A job of none waits to be scaled; its update does that."""
+"""Replica counts to draw from. A service with zero replicas is scaled up if it is updated."""
 BURSTS: Final = (2, 4)
 BURST_PERCENT: Final = 95
-"""Of the jobs, come with others at almost one moment: callers come in crowds, and crowds are what batching is for."""
+"""Percentage of calls that arrive in a burst, to exercise batching."""
 BURST_MS: Final = 4
 CROWD_PERCENT: Final = 15
-"""Of the seeds, hold a crowd of large jobs."""
+"""Percentage of seeds with a burst of large jobs. Also the percentage with a preemption case."""
 REMAINS_SHARE: Final = 0.5
-"""Of the seeds in which much is displaced, keep one that needs a whole node: it has to have its place at the end."""
+"""Fraction of preemption cases that leave one whole-node job running, which must be placed by the end."""
 GANG_SHARE: Final = 0.5
-"""Of the seeds in which much is displaced, have a gang do that; and of large jobs with two allocations, are gangs."""
+"""Fraction of preemption cases that use a gang, and of two-replica large jobs that are gangs."""
 CLOCK_PERCENT: Final = 20
-"""Of the seeds, have a batch that runs every few seconds."""
+"""Percentage of seeds with a periodic job."""
 DEADLINE_PERCENT: Final = 15
-"""Of the batches, may run only for so long."""
+"""Percentage of batch jobs with an active deadline."""
 SCHEDULERS: Final = ("binpack", "balanced", "fragmentation") * 4
-"""Of a hundred jobs so many choose how their nodes are chosen."""
+"""Scheduler profiles. Each entry is used by 1% of the jobs."""
 QUOTA_PERCENT: Final = 20
-"""Of the seeds, have a quota for a while."""
+"""Percentage of seeds with a quota."""
 OVERCOMMIT_PERCENT: Final = 25
-"""Of the seeds, overcommit the nodes, and fill them."""
+"""Percentage of seeds that overcommit the nodes and fill them."""
 EVICTED_PERCENT: Final = 20
-"""Of the seeds, have a node with a taint that evicts."""
+"""Percentage of seeds that put a NoExecute taint on a node."""
 LEAVES: Final = {"key": EVICTING_TAINT.partition("=")[0], "operator": "Exists", "effect": "NoExecute"}
 ROLLED_PERCENT: Final = 40
-"""Of the seeds, have a service that is replaced a few at a time."""
+"""Percentage of seeds with a rolling update."""
 STOPPED_SHARE: Final = 0.3
-"""Of the services with rules about others that are not changed, are stopped: others may go where they were."""
+"""Fraction of unchanged affinity services that are stopped, which frees their place for others."""
 SCALED_PERCENT: Final = 25
-"""Of the seeds, have a service of which only the size changes, by several programs at a time."""
+"""Percentage of seeds in which several clients scale one service concurrently."""
 DEVICES: Final = (None, None, None, ("gpu", "0.5"), ("gpu", "1"), (FPGA, 1))
-"""What a job asks for besides, where there are some."""
+"""Device requests to draw from, in clusters that have devices."""
 CRAMPED_PERCENT: Final = 30
-"""Of the seeds with GPUs on several nodes, have a service that is in the way of another one, and could move."""
+"""Percentage of seeds with a defragmentation case, among those with GPUs on several nodes."""
 MOVABLE: Final = "movable"
 CRAMPED: Final = "cramped"
 TEAM_PERCENT: Final = 40
-"""Of the seeds, have two namespaces."""
+"""Percentage of seeds with a second namespace."""
 TEAM_SHARE: Final = 0.3
-"""Of their jobs, are in the second one."""
+"""Fraction of jobs in the second namespace."""
 DRAINED_SHARE: Final = 0.5
-"""Of the nodes that are drained, stay so."""
+"""Fraction of drained nodes that are never uncordoned."""
 POOL_PERCENT: Final = 10
-"""Of the jobs, may go to every pool; as many go to the other one, if there is one."""
+"""Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
 START_MS: Final = 1_200
 CLIENT_TIMEOUT_MS: Final = 4_000
 
 
 class Call(Struct, frozen=True, omit_defaults=True):
-    """One call of one client.
+    """One planned API call.
 
-    `kind`: submit, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, relent, quota,
-    unquota, overcommit, spare, hand-over; to list is to read a job from the list of all.
-    `target` is the name of a job, a node, a namespace, a pool, or of who is to lead ("" = any).  `most` is how many
-    allocations a quota allows, or how many processors a pool offers for each that it has.
-    `replica` is where it is asked first.  `job` is the job file of a submit.
+    Attributes:
+        kind: submit, stop, promote, read, list, cordon, drain, uncordon, label, taint, untaint, evict, unevict, quota,
+            unquota, overcommit, reset-overcommit or transfer-leader. `list` reads one job from the job listing.
+        target: The job, node, namespace or pool. For transfer-leader, the new leader, or "" for any.
+        request: The request id.
+        replica: The replica to try first.
+        job: The job file of a submit.
+        limit: The allocation limit of a quota, or the CPU overcommit factor of a pool.
     """
 
     at_ms: int
@@ -88,15 +88,15 @@ class Call(Struct, frozen=True, omit_defaults=True):
     request: str
     replica: str
     job: dict[str, Any] = {}
-    most: int = 0
+    limit: int = 0
     twice: bool = False
-    """Asked again under the same request id, at another replica, whatever the first answer was."""
+    """Repeat the call on another replica with the same request id, whatever the first response was."""
     expected: int | None = None
-    """Done only if the job is at this version."""
+    """Apply the call only if the job is at this version."""
 
 
 def draw_load(profile: Profile) -> tuple[Call, ...]:
-    """The plan of the profile's seed, by time."""
+    """Draw the calls for the profile's seed, sorted by time."""
     seed, end = profile.seed, profile.safety_ms
     crowd = _crowd(stream(seed, "crowd"), profile, end)
     clock = _by_the_clock(stream(seed, "clock"), profile, end)
@@ -123,7 +123,7 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
 
 
 def _moved(profile: Profile, calls: list[Call]) -> list[Call]:
-    """Perhaps some jobs, and the quota, are another namespace's, each under the name of one that may have stayed."""
+    """Maybe move some jobs and the quota to a second namespace, reusing names from the default namespace."""
     if stream(profile.seed, "namespaces").randrange(100) >= TEAM_PERCENT:
         return calls
     moved = []
@@ -132,7 +132,7 @@ def _moved(profile: Profile, calls: list[Call]) -> list[Call]:
         if goes and call.kind in ("quota", "unquota"):
             call = replace(call, target=TEAM)
         elif goes and call.target[0] == "j" and call.target[1:].isdigit():
-            name = f"j{int(call.target[1:]) ^ 1}"  # its neighbour's
+            name = f"j{int(call.target[1:]) ^ 1}"  # take the name of the adjacent job
             job = call.job and call.job | {"name": name, "namespace": TEAM}
             call = replace(call, target=f"{TEAM}/{name}", job=job)
         moved.append(call)
@@ -140,7 +140,7 @@ def _moved(profile: Profile, calls: list[Call]) -> list[Call]:
 
 
 class _Moments:
-    """When calls are made: most of them in bursts."""
+    """Draw call times, most of them in a few bursts."""
 
     def __init__(self, dice: Random, end_ms: int) -> None:
         self._dice = dice
@@ -148,13 +148,13 @@ class _Moments:
         self._bursts = [dice.randint(START_MS, end_ms - 1_000) for _ in range(dice.randint(*BURSTS))]
 
     def first(self) -> int:
-        """Of a job's first call."""
+        """Draw the time of a job's first call."""
         if self._dice.randrange(100) < BURST_PERCENT:
             return self._dice.choice(self._bursts) + self._dice.randrange(BURST_MS)
         return self._dice.randint(START_MS, self._end_ms - 1_000)
 
     def later(self, than_ms: int) -> int:
-        """Of a further call about it."""
+        """Draw the time of a follow-up call."""
         bursts = [at for at in self._bursts if at > than_ms]
         if bursts and self._dice.randrange(100) < BURST_PERCENT:
             return self._dice.choice(bursts) + self._dice.randrange(BURST_MS)
@@ -162,19 +162,19 @@ class _Moments:
 
 
 def job_names(calls: tuple[Call, ...]) -> tuple[str, ...]:
-    """Every job of a plan, in order of its first call."""
+    """Return the submitted jobs in order of first submission."""
     return tuple(dict.fromkeys(call.target for call in calls if call.kind == "submit"))
 
 
 def _crowd(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Now and then more large jobs at once than there is room for: several replicas decide about the same last room."""
+    """Maybe submit more large jobs than fit, so that several replicas compete for the remaining capacity."""
     if dice.randrange(100) >= CROWD_PERCENT:
         return []
     return _large(dice, profile, dice.randint(START_MS, end_ms - 4_000), "c0")
 
 
 def _large(dice: Random, profile: Profile, at_ms: int, prefix: str) -> list[Call]:
-    """Large jobs that come at almost one moment."""
+    """Submit several large jobs at almost the same time."""
     calls: list[Call] = []
     for number in range(dice.randint(6, 12)):
         name = f"{prefix}-{number}"
@@ -190,7 +190,7 @@ def _large(dice: Random, profile: Profile, at_ms: int, prefix: str) -> list[Call
 
 
 def _bound(dice: Random, calls: list[Call]) -> None:
-    """Bound the time of some batches: those that take longer are ended, and fail; some take so long on purpose."""
+    """Give some batch jobs an active deadline, and make some of them exceed it."""
     for call in calls:
         if call.job.get("kind") == "batch" and dice.randrange(100) < DEADLINE_PERCENT:
             call.job["activeDeadlineSeconds"] = dice.choice((1, 4))
@@ -199,7 +199,7 @@ def _bound(dice: Random, calls: list[Call]) -> None:
 
 
 def _resize(profile: Profile, calls: list[Call]) -> None:
-    """Let some jobs ask for another amount when they are changed: what they had is freed as it was booked."""
+    """Change the CPU request in some job updates, to check that the originally allocated amount is released."""
     for call in calls:
         if call.kind == "submit" and call.job.get("env"):
             asked = call.job["resources"]["requests"]
@@ -208,10 +208,8 @@ def _resize(profile: Profile, calls: list[Call]) -> None:
 
 
 def _rolled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps a service that is replaced bit by bit.
-
-    All of it, canaries first, by a revision that does not work, or off two nodes at once with nothing but its budget to
-    hold it.
+    """Maybe roll out a service: a plain update, a canary, a broken revision, or a drain limited by a disruption
+    budget.
     """
     if dice.randrange(100) >= ROLLED_PERCENT:
         return []
@@ -238,7 +236,7 @@ def _rolled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
         second["strategy"] = {"canary": 1}
     calls = [_call(dice, profile, moments[0], "submit", "rolled", 1, job=job)]
     calls.append(_call(dice, profile, moments[1], "submit", "rolled", 2, job=second))
-    if how == "broken":  # a second bad release before the first one's deadline
+    if how == "broken":  # a second broken revision before the first one's progress deadline
         at_ms, third = min(end_ms, moments[1] + 1_000), second | {"env": {"VERSION": "3"}}
         calls.append(Call(at_ms, "submit", "rolled", "rolled.3", calls[-1].replica, job=third))
     if how == "promoted":
@@ -248,7 +246,7 @@ def _rolled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _rivals(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps services that cannot share a node; where one is stopped, another may take its place."""
+    """Maybe submit services that cannot share a node, and stop some so that others can take their place."""
     at_ms, calls = dice.randint(START_MS, end_ms - 3_000), list[Call]()
     for job in draw_rivals(dice, _job(dice, "rival", batch=False)):
         calls.append(_call(dice, profile, at_ms + dice.randrange(BURST_MS), "submit", job["name"], 1, job=job))
@@ -258,7 +256,7 @@ def _rivals(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _company(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps services with rules about each other, in any order; some are replaced, or sized, or stopped."""
+    """Maybe submit services with affinity rules in random order, and update, scale or stop some of them."""
     at_ms, calls = dice.randint(START_MS, end_ms - 4_000), list[Call]()
     for job in draw_company(dice, _job(dice, "company", batch=False)):
         name = job["name"]
@@ -273,7 +271,7 @@ def _company(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _scaled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps a service that two programs size at once, each if it is still as they saw it: one of them is too late."""
+    """Maybe scale a service with pairs of concurrent compare-and-set updates, of which only one can succeed."""
     if dice.randrange(100) >= SCALED_PERCENT:
         return []
     job, at_ms, calls = _job(dice, "scaled", batch=False), dice.randint(START_MS, 4_000), list[Call]()
@@ -281,14 +279,14 @@ def _scaled(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
         for size in dice.sample(range(5), 2):
             more = {"job": job | {"replicas": size}, "expected": version}
             at = at_ms + dice.randrange(BURST_MS)
-            again = len(calls) % 3 == 0  # what it changed itself must not be held against it
+            again = len(calls) % 3 == 0  # a retry must not conflict with its own earlier write
             calls.append(_call(dice, profile, at, "submit", "scaled", len(calls) + 1, twice=again, **more))
         at_ms = min(end_ms, at_ms + dice.randint(1_000, 3_000))
     return calls
 
 
 def _by_the_clock(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps a batch that runs again and again; it may go on when the faults are over."""
+    """Maybe submit a periodic job, which may keep running after the fault phase."""
     if dice.randrange(100) >= CLOCK_PERCENT:
         return []
     job = _job(dice, "clock", batch=True)
@@ -302,18 +300,18 @@ def _by_the_clock(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _quota(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps a quota that is too small for what comes; it may stay."""
+    """Maybe set a quota that is too small for the workload, and maybe remove it later."""
     if dice.randrange(100) >= QUOTA_PERCENT:
         return []
     at_ms = dice.randint(START_MS, end_ms // 2)
-    calls = [_call(dice, profile, at_ms, "quota", "default", 1, most=dice.randint(3, 15))]
+    calls = [_call(dice, profile, at_ms, "quota", "default", 1, limit=dice.randint(3, 15))]
     if dice.random() < 0.7:
         calls.append(_call(dice, profile, dice.randint(at_ms, end_ms), "unquota", "default", 2))
     return calls
 
 
 def _evicted(dice: Random, profile: Profile, calls: list[Call], end_ms: int) -> list[Call]:
-    """Perhaps a node has to be left for a while: at once, or by jobs that tolerate that for a time when it is over."""
+    """Maybe put a temporary NoExecute taint on a node. Some jobs tolerate it for a few seconds."""
     if dice.randrange(100) >= EVICTED_PERCENT:
         return []
     for call in calls:
@@ -322,22 +320,22 @@ def _evicted(dice: Random, profile: Profile, calls: list[Call], end_ms: int) -> 
             call.job["tolerations"] = [*own, {**LEAVES, "tolerationSeconds": stays_s}]
     node, at_ms = dice.choice(profile.agent_names[1:]), dice.randint(START_MS + 2_000, end_ms - 6_000)
     begins = _call(dice, profile, at_ms, "evict", node, 5)
-    return [begins, _call(dice, profile, at_ms + dice.randint(1_000, 6_000), "relent", node, 6)]
+    return [begins, _call(dice, profile, at_ms + dice.randint(1_000, 6_000), "unevict", node, 6)]
 
 
 def _overcommit(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps nodes offer more than they have, and are filled; when that is over, more is booked than they offer."""
+    """Maybe overcommit and fill the nodes, then maybe undo the overcommit so that usage exceeds capacity."""
     if dice.randrange(100) >= OVERCOMMIT_PERCENT:
         return []
     at_ms = dice.randint(START_MS, end_ms - 5_000)
-    calls = [_call(dice, profile, at_ms, "overcommit", "default", 3, most=dice.randint(2, 4))]
+    calls = [_call(dice, profile, at_ms, "overcommit", "default", 3, limit=dice.randint(2, 4))]
     if dice.random() < 0.7:
-        calls.append(_call(dice, profile, dice.randint(at_ms, end_ms), "spare", "default", 4))
+        calls.append(_call(dice, profile, dice.randint(at_ms, end_ms), "reset-overcommit", "default", 4))
     return calls + _large(dice, profile, at_ms + 500, "o0")
 
 
 def _choose_nodes(profile: Profile, calls: list[Call]) -> None:
-    """Let some jobs go to other pools, by another profile, or to a device; each alike, whatever becomes of it."""
+    """Give some jobs a pool, a scheduler profile or a device. All versions of a job get the same choice."""
     pools = ["all", *dict.fromkeys(node.pool for node in profile.nodes if node.pool != "default")]
     has_devices = any(node.gpus for node in profile.nodes)
     for call in calls:
@@ -355,7 +353,7 @@ def _choose_nodes(profile: Profile, calls: list[Call]) -> None:
 
 
 def _cramped(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Perhaps a service prefers the node of which another one, no more important, needs all GPUs."""
+    """Maybe place a small GPU service on the node whose GPUs an equal-priority service later needs in full."""
     nodes = [(name, node.gpus) for name, node in zip(profile.agent_names, profile.nodes, strict=True) if node.gpus]
     if len(nodes) < 2 or dice.randrange(100) >= CRAMPED_PERCENT:
         return []
@@ -381,7 +379,7 @@ def _cramped(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _displaced(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """Now and then a service on every node, one of which may be away, and work or a gang that needs whole nodes."""
+    """Maybe run a low-priority service with a disruption budget, then preempt it with whole-node jobs or a gang."""
     if dice.randrange(100) >= CROWD_PERCENT:
         return []
     at_ms = dice.randint(START_MS + 2_000, end_ms - 4_000)
@@ -406,7 +404,7 @@ def _displaced(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
 
 
 def _life(dice: Random, profile: Profile, name: str, moments: _Moments) -> list[Call]:
-    """The calls about one job: submitted, perhaps read, replaced, stopped."""
+    """Draw the calls for one ordinary job: a submit, and maybe a read, an update and a stop."""
     at_ms = moments.first()
     batch = dice.random() < 0.55
     job = _job(dice, name, batch)
@@ -426,7 +424,7 @@ def _call(dice: Random, profile: Profile, at_ms: int, kind: str, target: str, nu
 
 
 def _job(dice: Random, name: str, batch: bool) -> dict[str, Any]:
-    """A job file.  The command's argument tells the simulated runtime how long it runs, and its end."""
+    """Draw a job file."""
     job: dict[str, Any] = {
         "name": name,
         "kind": "batch" if batch else "service",
@@ -451,14 +449,14 @@ def _job(dice: Random, name: str, batch: bool) -> dict[str, Any]:
 
 
 def _command(dice: Random, batch: bool) -> list[str]:
-    """``/bin/sim-run MS CODE``: runs so long, then exits so; a service runs until it is told to end."""
+    """Draw a ``/bin/sim-run MS CODE`` command. A service runs until it is stopped."""
     if batch:
         return ["/bin/sim-run", str(dice.choice((50, 200, 1_000, 3_000))), dice.choice(("0", "0", "0", "0", "1"))]
     return ["/bin/sim-run", "forever", "0"]
 
 
 def _operations(dice: Random, profile: Profile, end_ms: int) -> list[Call]:
-    """What an operator does to nodes; the first node stays plain, so that work always has a place."""
+    """Draw operator calls on nodes. The first node is spared, so that unconstrained jobs can always be placed."""
     calls: list[Call] = []
     for number in range(dice.randint(0, 3)):
         node = dice.choice(profile.agent_names[1:])

@@ -1,9 +1,3 @@
-"""The locks that programs of a run want, as data.
-
-Owns: drawing who wants which lock, when, for how long, and how each ends.
-Must not know: how a lock is held (`chaos.sim.swarm.lockers`).
-"""
-
 from __future__ import annotations
 
 from typing import Final, Literal
@@ -14,15 +8,15 @@ from chaos.sim.swarm.load import START_MS
 from chaos.sim.swarm.profile import Profile, stream
 
 PERCENT: Final = 30
-"""Of the seeds, have programs that want locks: the others are cheaper, and look for other things."""
+"""Percentage of seeds with lock clients."""
 USES: Final = (2, 3)
 TTLS_MS: Final = (1_500, 3_000, 3_000)
 End = Literal["release", "repeat", "vanish"]
-"""``repeat``: late copies of its requests arrive after the release.  ``vanish``: the program ends without a word."""
+"""How a client finishes. ``repeat`` resends old requests after the release. ``vanish`` stops renewing without one."""
 
 
 class Use(Struct, frozen=True):
-    """One program that wants a lock once."""
+    """One client's attempt to acquire, hold and release a lock."""
 
     at_ms: int
     name: str
@@ -32,11 +26,11 @@ class Use(Struct, frozen=True):
     hold_ms: int
     end: End
     replica: str
-    """Which it asks first."""
+    """The replica to try first."""
 
 
 def draw_locks(profile: Profile) -> tuple[Use, ...]:
-    """Few programs that want the same lock at about the same time, by time."""
+    """Maybe draw a few clients that compete for one lock, sorted by start time."""
     dice = stream(profile.seed, "locks")
     if dice.randrange(100) >= PERCENT:
         return ()

@@ -1,10 +1,7 @@
-"""Programs of a simulated run that want locks: they hold them as production programs do, and tell what they believe.
+"""Clients that compete for a distributed lock, using the production lock client, and record a history.
 
-Owns: carrying the planned uses out, the store that a lock protects, and the `op` and `lock` events of it all.
-Must not know: faults, or how a lock is kept (`scheduler.held_lock`, which runs here as it is).
-
-An `op` event ``release`` is invoked when a program is done with its lock, or knows that it has lost it: from then on
-another may have it.  What the store is told carries the fencing token, sometimes long after the lock is another's.
+A ``release`` operation is invoked when a client finishes with the lock or learns that it has lost it. Clients also
+write to a fenced store, sometimes long after another client has taken the lock.
 """
 
 from __future__ import annotations
@@ -24,19 +21,19 @@ CALL_S: Final = 4.0
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2
 LATE_S: Final = 1.6
-"""How long copies of a request are on their way."""
+"""Delay of duplicate requests and stale writes."""
 CLEAN_UP: Final = 3
-"""Serial of a release that a program makes to be on the safe side, though it has released already."""
+"""Serial number of a redundant second release."""
 
 Token = tuple[int, int]
 
 
 class Lockers:
-    """Carries the planned uses out.
+    """Run the planned lock clients.
 
     Args:
-        uses: by time.
-        now_ns: the programs' clock.
+        uses: The planned uses, sorted by start time.
+        now_ns: The clients' clock.
     """
 
     def __init__(self, uses: tuple[Use, ...], api: Api, trace: Emitter, now_ns: Callable[[], int]) -> None:
@@ -47,7 +44,7 @@ class Lockers:
         self._store: dict[str, Token] = {}
 
     async def run(self) -> None:
-        """Start every program on time; returns when the last has ended."""
+        """Start each client at its planned time, and wait for all of them."""
         clock = asyncio.get_running_loop().time
         start = clock()
         async with asyncio.TaskGroup() as group:
@@ -56,7 +53,7 @@ class Lockers:
                 group.create_task(self._live(use))
 
     async def _live(self, use: Use) -> None:
-        """One program's life."""
+        """Run one client: acquire, write, release and then attempt a stale write."""
         lock = Lock(
             _Caller(self._api, use.replica).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
             client=use.name, now_ns=self._now_ns,
@@ -64,7 +61,7 @@ class Lockers:
         self._tell(use, "acquire", "invoke")
         try:
             await lock.acquire()
-        except SkerryError as error:  # it may have had the lock for a moment, and gave it back
+        except SkerryError as error:  # it may have held the lock briefly and released it
             self._tell(use, "acquire", "info", code=error.code)
             self._done(use, 0)
             return
@@ -89,7 +86,7 @@ class Lockers:
             await lock.release()
 
     async def _release(self, use: Use, lock: Lock, token: Token) -> None:
-        """Give the lock back by a request that is asked once, and then perhaps again, long after its answer."""
+        """Release the lock. For ``repeat``, also send a redundant release and a late duplicate of the acquire."""
         self._tell(use, "release", "invoke", token=token[1])
         path, session = lock_path(use.lock), {"session": lock.session}
         caller = _Caller(self._api, use.replica)
@@ -106,10 +103,10 @@ class Lockers:
                 try:
                     await caller.call("POST", f"{path}/{word}", {**session, "serial": serial})
                 except SkerryError:
-                    continue  # what it must not do, the trace shows
+                    continue  # checkers detect any wrong effect from the trace
 
     def _done(self, use: Use, token: int) -> None:
-        """The program has the lock no more; nobody confirms that, and the session may last a little."""
+        """Record an unconfirmed release. The session may stay open a little longer."""
         for phase in ("invoke", "info"):
             self._tell(use, "release", phase, token=token)
 
@@ -126,7 +123,7 @@ class Lockers:
         )
 
     def _write(self, use: Use, token: Token) -> None:
-        """Tell the store something under the lock; it refuses tokens lower than one it has seen."""
+        """Write to the fenced store, which rejects tokens lower than the highest it has seen."""
         accepted = token >= self._store.get(use.lock, (0, 0))
         if accepted:
             self._store[use.lock] = token
@@ -134,7 +131,7 @@ class Lockers:
 
 
 class _Caller:
-    """Asks one replica after the other until one decides, as `skerry.client.Client` does."""
+    """Retry a request on each replica in turn, like the production client."""
 
     def __init__(self, api: Api, first: str) -> None:
         self._api = api
@@ -143,7 +140,7 @@ class _Caller:
     async def call(
         self, method: str, path: str, body: dict[str, Any], /, *, extra_s: float = 0.0, timeout_s: float | None = None
     ) -> dict[str, Any]:
-        """The answer; see `scheduler.held_lock.Call`."""
+        """Send a request and return the response body."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + (timeout_s or CALL_S) + extra_s
         while (left_s := deadline - clock()) > 0:
@@ -153,7 +150,7 @@ class _Caller:
             except (NotSent, Unanswered):
                 self._turn += 1
                 if self._turn % len(self._api.replicas) == 0:
-                    await asyncio.sleep(PAUSE_S)  # none may be there, and says so at once
+                    await asyncio.sleep(PAUSE_S)  # avoid spinning when every replica refuses connections
                 continue
             document: dict[str, Any] = answer.document
             if answer.status < 400:
@@ -162,7 +159,7 @@ class _Caller:
                 raise RefusedByState(document["code"], document["detail"], document["hint"])
             self._turn += 1
             await asyncio.sleep(PAUSE_S)
-        raise OutcomeUnknown(f"no replica decided {path} in time")
+        raise OutcomeUnknown(f"no replica completed {path} in time")
 
 
 def _parsed(token: str) -> Token:

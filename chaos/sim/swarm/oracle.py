@@ -1,7 +1,7 @@
-"""What a healed cluster must come to, said independently of the code that brings it there.
+"""Liveness oracles: conditions that a cluster must reach after its faults are healed.
 
-Owns: the predicates of phase two and of the end; each answers "" or says what is still wrong.
-Must not know: time, faults, or how a cluster is run; it looks at states and at the nodes' processes.
+Each `check_*` function returns "" if its condition holds, and otherwise describes the first problem. They restate the
+user-facing rules instead of calling the scheduler, so that they can catch its mistakes.
 """
 
 from __future__ import annotations
@@ -24,56 +24,56 @@ from scheduler.state.preempting import standing_on
 
 
 class ReplicaView(Protocol):
-    """One replica that runs, as the harness sees it from outside."""
+    """A read-only view of a running replica."""
 
     @property
     def name(self) -> str:
-        """Of the replica."""
+        """The replica's id."""
         ...
 
     @property
     def leader(self) -> str | None:
-        """Whom it takes for the leader."""
+        """The leader according to this replica."""
         ...
 
     @property
     def term(self) -> int:
-        """Its term."""
+        """The replica's current term."""
         ...
 
     @property
     def applied_index(self) -> int:
-        """Of its state."""
+        """The index of the last applied entry."""
         ...
 
     @property
     def digest(self) -> str:
-        """Of its state."""
+        """The digest of the replica's state."""
         ...
 
     @property
     def state(self) -> State:
-        """Itself."""
+        """The replica's state machine."""
         ...
 
     @property
     def sessions(self) -> Collection[str]:
-        """Nodes whose sessions it holds."""
+        """The nodes that have a session with this replica."""
         ...
 
 
 def leaderless(views: Sequence[ReplicaView], wanted: int, others: Collection[str] = ()) -> str:
-    """All know the same leader of the same term, which is one of them, or of the `others` that may lead them."""
+    """Check that all replicas run and agree on the term and the leader, which is one of them or one of `others`."""
     if len(views) < wanted:
         return f"only {len(views)} of {wanted} replicas run"
     leaders = sorted({(view.term, view.leader or "nobody") for view in views})
     if len(leaders) > 1 or leaders[0][1] not in {*(view.name for view in views), *others}:
-        return "leader: " + ", ".join(f"{view.name} knows {view.leader} of term {view.term}" for view in views)
+        return "leader: " + ", ".join(f"{view.name} follows {view.leader} in term {view.term}" for view in views)
     return ""
 
 
 def unlike(views: Sequence[ReplicaView]) -> str:
-    """All applied the same index and hold the same state."""
+    """Check that all replicas have the same applied index and state digest."""
     if len({view.applied_index for view in views}) > 1:
         return "applied: " + ", ".join(f"{view.name} {view.applied_index}" for view in views)
     if len({view.digest for view in views}) > 1:
@@ -82,38 +82,38 @@ def unlike(views: Sequence[ReplicaView]) -> str:
 
 
 def sessionless(views: Sequence[ReplicaView], nodes: Iterable[str]) -> str:
-    """Every one of these nodes has a session with one of the replicas, and is registered."""
+    """Check that each node is registered and has a session with some replica."""
     held = {node for view in views for node in view.sessions}
     known = views[0].state.books.nodes.slot_of if views else {}
     missing = [node for node in nodes if node not in held or node not in known]
-    return f"no session of {', '.join(missing)}" if missing else ""
+    return f"no session for {', '.join(missing)}" if missing else ""
 
 
 def forgotten(
     state: State, acknowledged: Mapping[str, tuple[str, str, int]], files: Mapping[str, Mapping[str, Any]]
 ) -> str:
-    """Every acknowledged write is in the state: its job is known, and not of an older version.
+    """Check that no acknowledged write was lost.
 
     Args:
-        state: of any replica.
-        acknowledged: request → (job, what was asked, index).
-        files: the job files that count; what ends by itself, or was stopped, may have been collected.
+        state: The state of any replica.
+        acknowledged: (job, call kind, log index) by request id.
+        files: The acknowledged job files. Stopped jobs and one-off batch jobs may have been garbage collected.
     """
     for request, (job, _, index) in acknowledged.items():
         record = state.books.jobs.get(job_of(job))
         if record is None:
             if (file := files.get(job)) is None or (file["kind"] == "batch" and "schedule" not in file):
                 continue
-            return f"{request} was acknowledged at {index}, and there is no job {job}"
+            return f"{request} was acknowledged at {index}, but there is no job {job}"
         if record.submitted_index < index and request not in record.requests:
-            return f"{request} was acknowledged at {index}, and {job} does not know it"
+            return f"{request} was acknowledged at {index}, but {job} does not reflect it"
     return ""
 
 
 def unplaced(state: State, reachable: Collection[str], now_ms: int, company: Company = NOBODY) -> str:
-    """No allocation waits for which a reachable node has room, and no gang for all of which some have.
+    """Check that no allocation or gang is pending although reachable nodes could run it.
 
-    Less important work is no reason to wait, other than by the rules between workloads.
+    Capacity that could be freed by preemption counts as available.
     """
     books = state.books
     there = [
@@ -124,7 +124,7 @@ def unplaced(state: State, reachable: Collection[str], now_ms: int, company: Com
             continue
         due = record.waiting.next_due_ms()
         if not record.waiting.ready_count() and (due is None or due > now_ms):
-            continue  # every one of them backs off
+            continue  # all its pending allocations are in backoff
         together = len(record.waiting) if record.spec.gang else 1
         if state.books.namespaces.lacks(record.namespace, record.takes, together):
             continue
@@ -135,7 +135,7 @@ def unplaced(state: State, reachable: Collection[str], now_ms: int, company: Com
             if entry is not None and _fits(state, record, entry, node) and not company.barred(record.id, node, there)
         ]
         if len(roomy) >= together:
-            return f"{record.id} waits, and {', '.join(roomy)} have room for it"
+            return f"{record.id} is pending, but fits on {', '.join(roomy)}"
     return ""
 
 
@@ -145,7 +145,7 @@ def _entry(state: State, node: str) -> Registration | None:
 
 
 def _fits(state: State, record: JobRecord, entry: Registration, node: str) -> bool:
-    """Whether a node could take one more allocation of a job, by the rules as written for users."""
+    """Return whether a node could run one more allocation of a job, according to the documented rules."""
     if not entry.takes_work:
         return False
     if record.spec.pool not in (entry.pool, "all"):
@@ -184,7 +184,7 @@ def _fits(state: State, record: JobRecord, entry: Registration, node: str) -> bo
 
 
 def _staying(state: State, record: JobRecord, slot: int) -> list[int]:
-    """The attempts on a node that need not leave it for a job: less important ones do, but for what budgets keep."""
+    """Return the attempts on a node that this job cannot preempt."""
     books, staying = state.books, list[int]()
     for row in sorted(books.nodes.rows[slot]):
         other = books.job_of(row)
@@ -199,25 +199,25 @@ Key = tuple[str, int]
 
 
 def strays(state: State, processes: Mapping[str, Collection[Key]]) -> str:
-    """Every process on a node is of an attempt that lives there; every running attempt has its process.
+    """Check that every process belongs to a live attempt on its node, and every running attempt has a process.
 
     Args:
-        state: of a replica that has applied everything.
-        processes: node → what runs there, by the simulated kernel itself.
+        state: The state of a fully caught-up replica.
+        processes: The processes on each node, according to its kernel.
     """
     for node, running in sorted(processes.items()):
         booked = attempts_on(state, node)
         for key in sorted(running):
             if key not in booked:
-                return f"{key[0]} of epoch {key[1]} runs on {node}, and the state knows of no such attempt there"
+                return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
         for key, standing in sorted(booked.items()):
             if standing is AllocationState.RUNNING and key not in running:
-                return f"{key[0]} of epoch {key[1]} is said to run on {node}, and no process of it is there"
+                return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
     return ""
 
 
 def unfinished(state: State, nodes: Iterable[str]) -> str:
-    """No attempt on these nodes is still on its way: placed but not started, stopping, or unknown."""
+    """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown."""
     passing = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
         for key, standing in sorted(attempts_on(state, node).items()):
@@ -227,9 +227,9 @@ def unfinished(state: State, nodes: Iterable[str]) -> str:
 
 
 def undrained(state: State) -> str:
-    """No service is left on a drained node that could spare one of its allocations for a while.
+    """Check that no service remains on a draining node when its disruption budget allows a move.
 
-    One that is being replaced anyway, or that misses some already, as on a node that never comes back, may wait.
+    Services that are in a rollout or have pending allocations are exempt.
     """
     books = state.books
     for node, slot in sorted(books.nodes.slot_of.items()):
@@ -245,7 +245,7 @@ def undrained(state: State) -> str:
 
 
 def stranded(state: State) -> str:
-    """Nothing waits for a node that is out of service but what tolerates that: it runs elsewhere, or has its turn."""
+    """Check that allocations on out-of-service nodes were replaced or requeued, unless they tolerate the taint."""
     books = state.books
     for node, slot in sorted(books.nodes.slot_of.items()):
         if all(taint.key != OUT_OF_SERVICE for taint in books.nodes.entries[slot].given_taints):
@@ -255,21 +255,21 @@ def stranded(state: State) -> str:
             wanted = not record.stopped and ordinal < record.replicas and record.newest_row(ordinal) == row
             bears = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
             if wanted and not bears and ordinal not in record.waiting:
-                return f"{record.allocation(ordinal)} waits for {node}, which never comes back"
+                return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
     return ""
 
 
 def locked(state: State) -> str:
-    """No lock is held by a session that is over, or kept for one."""
+    """Check that no closed session holds or waits for a lock."""
     for _, row in state.books.locks.named.rows.items():
         over = [session for session in (row.session, *row.waiting) if session not in state.books.clients]
         if over:
-            return f"{row.lock} is held by, or kept for, the session {over[0]}, which is over"
+            return f"{row.lock} is held or awaited by the closed session {over[0]}"
     return ""
 
 
 def leaked(state: State) -> str:
-    """What nodes and namespaces have is the sum of their live attempts, and every attempt is held by its job."""
+    """Check that node and namespace usage equals the sum over live attempts, and no live allocation is also pending."""
     books = state.books
     for node, slot in sorted(books.nodes.slot_of.items()):
         used, held = Counter(shown(books.nodes.used(slot))), Counter[str]()
@@ -277,13 +277,13 @@ def leaked(state: State) -> str:
             held.update(shown(books.attempts.need(row)))
         for name in sorted(used | held):
             if used[name] != held[name]:
-                return f"{node} has {used[name]} {name} booked, its attempts {held[name]}"
+                return f"{node} has {used[name]} {name} allocated, but its attempts use {held[name]}"
     live: dict[str, int] = {}
     for record in books.jobs:
         live[record.namespace] = live.get(record.namespace, 0) + record.live
     for namespace, count in sorted(live.items()):
         if (counted := books.namespaces.usage.of(namespace).get("allocations", 0)) != count:
-            return f"{count} attempts live in namespace {namespace}, and {counted} count for its quota"
+            return f"{count} attempts are live in namespace {namespace}, but {counted} count towards its quota"
     for record in books.jobs:
         wrong = [
             ordinal
@@ -293,12 +293,12 @@ def leaked(state: State) -> str:
             and not books.nodes.entries[books.attempts.node[row]].lost_index
         ]
         if wrong:
-            return f"{record.allocation(wrong[0])} waits for a place while its attempt lives"
+            return f"{record.allocation(wrong[0])} is pending although it has a live attempt"
     return ""
 
 
 def attempts_on(state: State, node: str) -> dict[Key, AllocationState]:
-    """Live attempts of a node, by (allocation, epoch)."""
+    """Return the states of a node's live attempts, by (allocation, epoch)."""
     books = state.books
     slot = books.nodes.slot_of.get(node)
     if slot is None:

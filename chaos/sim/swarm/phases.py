@@ -1,13 +1,10 @@
-"""The two phases of a run, and its end.
+"""The phases of one fuzzer run: faults, partial recovery and full recovery.
 
-Owns: their order, what is healed and frozen when, how long recovery may take, and the failures seen on the way.
-Must not know: how machines, faults or calls work, or what the checkers find in the trace afterwards.
-
-Phase one: load under faults; nothing is demanded but safety, which the checkers judge.
-Phase two: all faults end for the core, a random majority of replicas and at least half of the nodes; the rest is
-frozen: off, cut off, paused, or left as it is.  The core must recover in bounded time: a leader, equal states,
-sessions, and everything acknowledged placed or explained.
-The end: everything is healed, and must come to the same; then no process runs that nobody knows of, and nothing leaks.
+1. Safety: the workloads run under faults. Only safety is required, and the checkers verify it from the trace
+afterwards.
+2. Recovery: faults are healed for the core, a random majority of replicas and at least half of the nodes. The other
+machines stay broken. The core must converge within a time limit.
+3. End: everything is healed. The whole cluster must converge, leak nothing and become quiescent.
 """
 
 from __future__ import annotations
@@ -18,14 +15,13 @@ from typing import Any, Final, Protocol
 
 from chaos.scenario.backend import Emitter
 from chaos.sim.links import CUT
-from chaos.sim.swarm import asked, oracle
-from chaos.sim.swarm.asked import Program
+from chaos.sim.swarm import oracle
+from chaos.sim.swarm.asked import Program, crowded, misknown, misplaced, outdated, overslept
 from chaos.sim.swarm.burials import Undertaker
 from chaos.sim.swarm.clients import Clients
 from chaos.sim.swarm.company import company_of
 from chaos.sim.swarm.guests import Guests
-from chaos.sim.swarm.injector import Injector
-from chaos.sim.swarm.injector import Stage as Machines
+from chaos.sim.swarm.injector import Injector, Stage
 from chaos.sim.swarm.load import Call
 from chaos.sim.swarm.oracle import Key, ReplicaView
 from chaos.sim.swarm.plan import Plan
@@ -34,35 +30,37 @@ from chaos.sim.swarm.targets import both_ways, links_told
 from chaos.sim.swarm.tries import mistried
 
 CALM_S: Final = 1.5
-"""How long the healed cluster is watched at the very end."""
+"""The length of one observation window in the quiescence check."""
 CALM_ENTRIES: Final = 16
-"""What it may commit meanwhile: batches still end and are tried again, but nobody asks for the same over and over."""
+"""Maximum entries committed per window in a quiescent cluster. Batch jobs may still finish and restart."""
 CALM_LOOKS: Final = 12
-"""How often it is watched until it is calm: where a quota lets few run at a time, others still await their turn."""
+"""Maximum number of windows. Under a quota, pending jobs can take a while to run in turn."""
 DISKS_JUDGED_S: Final = 5.5
-"""Disks are judged every five seconds: so long after its disk was last slow, a leader may still hand over."""
+"""Disk health is evaluated every five seconds, so a leader may transfer this long after its disk was last slow."""
 RECOVERY_S: Final = 80.0
-"""Beyond a few leases: a storm's pause of a minute (DESIGN.md §6), late retransmissions, back-offs that run out."""
+"""Recovery time allowed on top of four leases. It covers the one-minute pause after mass node loss, TCP retransmission
+and restart backoff.
+"""
 POLL_S: Final = 0.25
 FOUNDED_S: Final = 20.0
 HAND_OVER_S: Final = 20.0
-"""A replica that lost its disk may have to learn first."""
+"""Time allowed for a leadership transfer. A replica that lost its disk may have to catch up first."""
 FROZEN: Final = "frozen"
 
 
-class Stage(Machines, Protocol):
-    """The simulated cluster, as the phases see it."""
+class ObservableCluster(Stage, Protocol):
+    """The cluster operations that the phases need."""
 
-    def views(self, names: Iterable[str]) -> list[ReplicaView]:
-        """Those of these replicas that run."""
+    def views(self, names: Iterable[str]) -> Sequence[ReplicaView]:
+        """Return views of those named replicas that are running."""
         ...
 
     def processes(self) -> Mapping[str, Mapping[Key, Program]]:
-        """What runs on each node, by the simulated kernel itself."""
+        """Return the processes on each node according to its simulated kernel."""
         ...
 
     def millicores(self) -> Mapping[str, int]:
-        """What each agent's configuration says that its node has."""
+        """Return each agent's configured CPU capacity."""
         ...
 
     def wall_ms(self) -> int:
@@ -71,24 +69,24 @@ class Stage(Machines, Protocol):
 
 
 class Caller(Protocol):
-    """Whoever asks something of the cluster in phase one."""
+    """A workload that runs during the safety phase."""
 
     async def run(self) -> None:
-        """Everything that was planned."""
+        """Run the workload to completion."""
         ...
 
 
 class Phases:
-    """One run.
+    """Drive one run through its phases.
 
     Attributes:
-        failures: what did not recover.
+        failures: The liveness checks that failed.
     """
 
     def __init__(
         self,
         plan: Plan,
-        stage: Stage,
+        stage: ObservableCluster,
         clients: Clients,
         callers: Sequence[Caller],
         injector: Injector,
@@ -108,9 +106,9 @@ class Phases:
         self.failures: list[Failure] = []
 
     async def run(self) -> None:
-        """Everything; the cluster's processes run already."""
+        """Run all phases. The cluster must already be started."""
         profile = self._plan.profile
-        if not await self._holds("founded", profile.replica_names, profile.agent_names, FOUNDED_S):
+        if not await self._holds("bootstrap", profile.replica_names, profile.agent_names, FOUNDED_S):
             return
         await self._safety()
         await self._recovery()
@@ -124,7 +122,7 @@ class Phases:
                 group.create_task(caller.run())
 
     async def _recovery(self) -> None:
-        """Heal the core, freeze the rest, demand recovery."""
+        """Heal the core, keep the other machines broken and require the core to recover."""
         plan = self._plan
         left = [name for name, how in plan.rest if how == "left"]
         self._injector.end_all(keep=left)
@@ -133,46 +131,46 @@ class Phases:
         self._mark("recovery", core=list(plan.core), rest=[list(each) for each in plan.rest])
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
         agents = [name for name in plan.core if name in plan.living]
-        await self._holds("recovers", replicas, agents, self._patience_s())
+        await self._holds("core-recovery", replicas, agents, self._patience_s())
         if not await self._clients.probe("probe-core"):
-            self._fail("recovers", "the core does not acknowledge a write")
+            self._fail("core-recovery", "the core does not acknowledge a write")
 
     async def _end(self) -> None:
-        """Heal everything; nothing may be left over."""
+        """Heal everything and run the final checks."""
         profile = self._plan.profile
         self._injector.end_all()
         for name, how in self._plan.rest:
             self._thaw(name, how)
         self._mark("end")
         if not await self._guests.settled(self._patience_s()):
-            self._fail("heals", "the guest is still a member")
+            self._fail("full-recovery", "the temporary replica is still a member")
         if not await self._undertaker.settled(self._patience_s()):
-            self._fail("heals", "the cluster does not take the word that a node never comes back")
-        healed = await self._holds("heals", profile.replica_names, self._plan.living, self._patience_s())
+            self._fail("full-recovery", "the cluster did not accept the report of a permanently lost node")
+        healed = await self._holds("full-recovery", profile.replica_names, self._plan.living, self._patience_s())
         if healed and self._plan.successor:
             await self._hand_over(self._plan.successor)
         await self._clients.resolve_unknown()
         if healed and await self._holds(
-            "settles", profile.replica_names, self._plan.living, self._patience_s(), at_end=True
+            "final-state", profile.replica_names, self._plan.living, self._patience_s(), at_end=True
         ):
             await self._calm()
         self._mark("over")
 
     async def _hand_over(self, to: str) -> None:
-        """Have a replica lead: of a healed cluster every voter can."""
+        """Transfer leadership to a replica. In a healed cluster this must work for any voter."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + HAND_OVER_S
-        call = Call(0, "hand-over", to, "successor", to)
+        call = Call(0, "transfer-leader", to, "successor", to)
         while not await self._clients.carry_out(call):
             if loop.time() > deadline:
-                self._fail("hands-over", f"{to} was to lead, and does not after {HAND_OVER_S:g} s")
+                self._fail("leader-transfer", f"leadership was not transferred to {to} within {HAND_OVER_S:g} s")
                 return
             await asyncio.sleep(POLL_S)
 
     async def _calm(self) -> None:
-        """Watch the healed cluster: nobody stands for election any more, or fills the log.
+        """Check that the healed cluster holds no more elections and that its log stops growing quickly.
 
-        What clients asked for during a cut may arrive only now, all at once; it is over at the next look.
+        Requests delayed by a partition may arrive in one burst, so a busy window is followed by another one.
         """
         if any(fault.kind == "slow-disk" for fault in self._plan.faults):
             await asyncio.sleep(DISKS_JUDGED_S)
@@ -182,11 +180,11 @@ class Phases:
             await asyncio.sleep(CALM_S)
             after, entries = self._terms(), self._applied() - applied
             if after != before:
-                self._fail("stays-calm", f"terms were {before}, and {after} after {CALM_S:g} s without a fault")
+                self._fail("quiescence", f"terms changed from {before} to {after} within {CALM_S:g} s without a fault")
                 return
             if entries <= CALM_ENTRIES:
                 return
-        self._fail("stays-calm", f"{entries} entries were committed in {CALM_S:g} s without a call or a fault")
+        self._fail("quiescence", f"{entries} entries were committed in {CALM_S:g} s without a call or a fault")
 
     def _terms(self) -> dict[str, int]:
         return {view.name: view.term for view in self._stage.views(self._plan.profile.replica_names)}
@@ -198,14 +196,14 @@ class Phases:
         lease_s = self._plan.profile.lease.duration_ms / 1000
         return RECOVERY_S + 4 * lease_s
 
-    # -- what is frozen -----------------------------------------------------------------------
+    # -- machines outside the core --------------------------------------------------------------
 
     def _freeze(self, name: str, how: str) -> None:
         stage = self._stage
         args: dict[str, Any] = {}
         match how:
             case "left":
-                return  # nothing is broken there
+                return  # it keeps the faults it already has
             case "off":
                 stage.power_off(name)
                 args = {"fault": "power-agent"}
@@ -231,12 +229,12 @@ class Phases:
         if how != "left":
             self._trace.emit("heal", id=f"{FROZEN}:{name}", kind=how, target=name, args={}, by={"rule": "simulator"})
 
-    # -- what must hold -----------------------------------------------------------------------
+    # -- checks ---------------------------------------------------------------------------------
 
     async def _holds(
         self, checker: str, replicas: Sequence[str], agents: Sequence[str], within_s: float, *, at_end: bool = False
     ) -> bool:
-        """Wait until the oracle has nothing to say; a failure of `checker` when that takes too long."""
+        """Poll the oracles until they all pass. On timeout, record a failure of `checker`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
         wrong = self._wrong(replicas, agents, at_end=at_end)
@@ -249,7 +247,7 @@ class Phases:
         return not wrong
 
     def _wrong(self, replicas: Sequence[str], agents: Sequence[str], *, at_end: bool) -> str:
-        """The first thing that is not as it must be; "" if all is."""
+        """Return the first problem that an oracle reports, or ""."""
         stage = self._stage
         views = stage.views(replicas)
         left = [name for name, how in self._plan.rest if how == "left"]
@@ -275,11 +273,11 @@ class Phases:
                 lambda: oracle.leaked(state),
                 lambda: oracle.locked(state),
                 lambda: mistried(state, wall_is_even=even),
-                lambda: asked.outdated(state, stage.processes(), self._clients.files()),
-                lambda: asked.overslept(state, self._clients.files(), stage.wall_ms()),
-                lambda: asked.crowded(stage.processes(), self._clients.files()),
-                lambda: asked.misplaced(stage.processes(), self._clients.files(), nodes),
-                lambda: asked.misknown(state, living, self._clients.orders()),
+                lambda: outdated(state, stage.processes(), self._clients.files()),
+                lambda: overslept(state, self._clients.files(), stage.wall_ms()),
+                lambda: crowded(stage.processes(), self._clients.files()),
+                lambda: misplaced(stage.processes(), self._clients.files(), nodes),
+                lambda: misknown(state, living, self._clients.orders()),
             ]
         return next((wrong for ask in questions if (wrong := ask())), "")
 

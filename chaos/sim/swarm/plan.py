@@ -1,8 +1,4 @@
-"""Everything that a seed stands for, as one value that can be written down, shrunk and run.
-
-Owns: the plan's shape, its JSON, and which replicas form the core of phase two.
-Must not know: how a plan is carried out.
-"""
+"""The test plan: everything that a seed decides, as one value that can be saved as JSON, shrunk and replayed."""
 
 from __future__ import annotations
 
@@ -11,25 +7,25 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import Struct
 
-from chaos.sim.swarm.errands import Burial, Follow, Saving, draw_burial, draw_follow, draw_saving
+from chaos.sim.swarm.errands import BackupRequest, NodeLoss, Watch, draw_backup, draw_node_loss, draw_watch
 from chaos.sim.swarm.kinds import Fault
 from chaos.sim.swarm.load import Call, draw_load
 from chaos.sim.swarm.lock_load import Use, draw_locks
 from chaos.sim.swarm.profile import Policy, Profile, Transport, draw_profile, stream
 from chaos.sim.swarm.schedule import draw_faults, losers
-from chaos.sim.swarm.vigil_load import Vigil, draw_vigils
+from chaos.sim.swarm.vigil_load import FailoverProbe, draw_failover_probes
 
 Frozen = Literal["off", "cut", "paused", "left"]
 _FROZEN: Final[tuple[Frozen, ...]] = ("off", "cut", "paused", "left")
 SUCCESSOR_PERCENT: Final = 20
-"""Of the seeds, end with a hand-over to a replica that was named."""
+"""Percentage of seeds that end with a leadership transfer to a specific replica."""
 
 
 class Plan(Struct, frozen=True):
-    """One run of the simulator.
+    """The cluster, faults and workloads of one run.
 
-    `core` names the replicas and agents that are healed first, in phase two; `rest` says what becomes of each of
-    the others meanwhile: ``off`` (no power), ``cut`` (from everybody), ``paused``, or ``left`` with the faults it has.
+    `core` names the replicas and agents that are healed first. `rest` gives the state of each other machine during that
+    phase: ``off`` (no power), ``cut`` (isolated), ``paused`` or ``left`` (keeps its faults).
     """
 
     profile: Profile
@@ -38,34 +34,34 @@ class Plan(Struct, frozen=True):
     core: tuple[str, ...]
     rest: tuple[tuple[str, Frozen], ...]
     locks: tuple[Use, ...] = ()
-    vigils: tuple[Vigil, ...] = ()
+    failover_probes: tuple[FailoverProbe, ...] = ()
     successor: str = ""
-    """Who is to lead once everything is healed; "" leaves it as it is."""
-    burial: Burial | None = None
-    follow: Follow | None = None
-    saving: Saving | None = None
+    """The replica to transfer leadership to after everything is healed, or "" for no transfer."""
+    node_loss: NodeLoss | None = None
+    watch: Watch | None = None
+    backup: BackupRequest | None = None
 
     @property
     def living(self) -> tuple[str, ...]:
-        """The agents whose nodes are there at the end."""
-        return tuple(name for name in self.profile.agent_names if self.burial is None or name != self.burial.node)
+        """The agents that are not permanently lost."""
+        return tuple(name for name in self.profile.agent_names if self.node_loss is None or name != self.node_loss.node)
 
     @property
     def seed(self) -> int:
-        """The seed that it was drawn from."""
+        """The seed that this plan was drawn from."""
         return self.profile.seed
 
     def with_faults(self, faults: tuple[Fault, ...]) -> Plan:
-        """The same with another schedule of faults."""
+        """Return a copy with a different fault schedule."""
         return msgspec.structs.replace(self, faults=faults)
 
     def with_policy(self, policy: Policy) -> Plan:
-        """The same with another order of what is ready to run."""
+        """Return a copy with a different task scheduling policy."""
         return msgspec.structs.replace(self, profile=msgspec.structs.replace(self.profile, policy=policy))
 
 
 def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
-    """The plan of a seed."""
+    """Draw the plan for a seed."""
     profile = draw_profile(seed, transport)
     faults = draw_faults(profile)
     core = draw_core(profile, faults)
@@ -76,19 +72,19 @@ def draw_plan(seed: int, transport: Transport | None = None) -> Plan:
         core,
         draw_rest(profile, core),
         draw_locks(profile),
-        draw_vigils(profile, faults),
+        draw_failover_probes(profile, faults),
         draw_successor(profile),
-        draw_burial(profile),
-        draw_follow(profile),
-        draw_saving(profile),
+        draw_node_loss(profile),
+        draw_watch(profile),
+        draw_backup(profile),
     )
 
 
 def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:
-    """A random majority of the replicas, and at least half of the agents.
+    """Draw a majority of the replicas and at least half of the agents.
 
-    A replica that loses its disk counts for nobody's majority until it was taken back, so the
-    majority is found among the others; there are enough of them (`schedule.fair`).
+    Replicas that lose their disk cannot vote until they rejoin, so they are excluded. `make_survivable` leaves enough
+    others.
     """
     dice = stream(profile.seed, "core")
     lost = losers(faults)
@@ -100,24 +96,24 @@ def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:
 
 
 def draw_rest(profile: Profile, core: tuple[str, ...]) -> tuple[tuple[str, Frozen], ...]:
-    """What becomes of each machine outside the core while the core must recover."""
+    """Draw the state of each machine outside the core during the recovery phase."""
     dice = stream(profile.seed, "rest")
     everybody = (*profile.replica_names, *profile.agent_names)
     return tuple((name, dice.choice(_FROZEN)) for name in everybody if name not in core)
 
 
 def draw_successor(profile: Profile) -> str:
-    """Perhaps a replica that an operator wants to lead at the end."""
+    """Maybe pick a replica for the final leadership transfer."""
     dice = stream(profile.seed, "successor")
     return dice.choice(profile.replica_names) if dice.randrange(100) < SUCCESSOR_PERCENT else ""
 
 
 def plan_to_builtins(plan: Plan) -> dict[str, Any]:
-    """As plain data, for JSON."""
+    """Convert a plan to JSON-compatible data."""
     built: dict[str, Any] = msgspec.to_builtins(plan)
     return built
 
 
 def plan_from_builtins(value: Any) -> Plan:
-    """The plan of `plan_to_builtins`; raises msgspec.ValidationError."""
+    """Convert JSON-compatible data to a plan. Raises msgspec.ValidationError."""
     return msgspec.convert(value, Plan)

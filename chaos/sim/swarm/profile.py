@@ -1,12 +1,7 @@
-"""What a seed decides about the cluster itself: sizes, speeds, clocks, thresholds.
+"""The profile of a simulated cluster (size, latencies, clocks, Raft and lease settings), and drawing one from a seed.
 
-Owns: the shape of one simulated cluster and drawing it from the seed.
-Must not know: which faults are thrown at it (`schedule`), which load it gets (`load`), or how it is run.
-
-Every group of decisions draws from a stream of its own, named after it, so that a change in how
-one group is drawn leaves all others of the same seed as they were.  A seed's first few numbers are
-drawn small on purpose: short leases, small segments, snapshots every few dozen entries, so that
-much happens in half a minute of virtual time.
+Each group of decisions has its own named RNG stream, so changing one group does not affect the others. Leases, log
+segments and snapshot intervals are small, so that a lot happens in 30 seconds of virtual time.
 """
 
 from __future__ import annotations
@@ -21,7 +16,7 @@ Transport = Literal["direct", "http"]
 Policy = Literal["fifo", "random", "pct"]
 
 HTTP_ONE_IN: Final = 20
-"""Of so many seeds in a row, from a multiple of it on, one runs over unmodified aiohttp."""
+"""One seed in each aligned block of this size uses aiohttp instead of the direct transport."""
 REPLICAS: Final = (*[3] * 12, 4, 5)
 AGENTS: Final = (*[4] * 10, 5, 6)
 ZONES: Final = ("east", "west")
@@ -29,29 +24,29 @@ SPECIAL_TAINT: Final = "special=yes:NoSchedule"
 EVICTING_TAINT: Final = "leave=now:NoExecute"
 OTHER_POOL: Final = "batch"
 OTHER_POOL_PERCENT: Final = 15
-"""Of the nodes that may be special, are in another pool."""
+"""Percentage of nodes, other than the first two, that are in a second pool."""
 FPGA: Final = "example.com/fpga"
 DEVICES_PERCENT: Final = 25
-"""Of the seeds, have GPUs and a named resource on some nodes."""
+"""Percentage of seeds with GPUs and an extended resource on some nodes."""
 MIB: Final = 1 << 20
 
 
 class Spread(Struct, frozen=True, array_like=True):
-    """A quantity drawn evenly from [least, most]."""
+    """An inclusive range to draw from uniformly."""
 
     least: int
     most: int
 
 
 class ClockShape(Struct, frozen=True):
-    """How one machine's clocks err from the start: wall offset, and the rate of all of them."""
+    """A machine's initial wall clock offset and clock drift."""
 
     offset_ms: int
     rate_ppm: int
 
 
 class MachineShape(Struct, frozen=True):
-    """One machine; `torn` says what a power loss leaves of unsynced bytes (none, some, reordered)."""
+    """One machine. With `torn`, a power loss keeps a random part of the unsynced writes."""
 
     name: str
     clock: ClockShape
@@ -60,7 +55,7 @@ class MachineShape(Struct, frozen=True):
 
 
 class NodeShape(Struct, frozen=True):
-    """What an agent's node offers."""
+    """A worker node's capacity, labels, taints and pool."""
 
     cpu_millicores: int
     memory_bytes: int
@@ -69,15 +64,15 @@ class NodeShape(Struct, frozen=True):
     pool: str = "default"
     gpus: int = 0
     fpgas: int = 0
-    """Of a named resource."""
+    """The amount of the extended resource `FPGA`."""
 
 
 class RaftShape(Struct, frozen=True):
-    """Consensus, tuned to be busy."""
+    """Raft settings."""
 
     election_timeout_ms: int
     snapshot_entries: int
-    keep_tail_entries: int
+    snapshot_catchup_entries: int
     segment_bytes: int
     snapshot_chunk_bytes: int
     max_inflight_messages: int
@@ -85,7 +80,7 @@ class RaftShape(Struct, frozen=True):
 
 
 class LeaseShape(Struct, frozen=True):
-    """Leases of nodes."""
+    """Node lease settings."""
 
     duration_ms: int
     drift_ppm: int
@@ -94,7 +89,7 @@ class LeaseShape(Struct, frozen=True):
 
 
 class Profile(Struct, frozen=True):
-    """One simulated cluster."""
+    """The machines and settings of one simulated cluster."""
 
     seed: int
     transport: Transport
@@ -107,28 +102,28 @@ class Profile(Struct, frozen=True):
     lease: LeaseShape
     latency_us: Spread
     loss_permille: int
-    """Of every segment on every link, faults or not; retransmission hides it, at a price."""
+    """Baseline segment loss on every link, without any fault."""
     safety_ms: int
-    """Length of phase one."""
+    """The duration of the safety phase, in which faults are injected."""
 
     @property
     def replica_names(self) -> tuple[str, ...]:
-        """``n1`` …"""
+        """The replica names: ``n1``, ``n2`` and so on."""
         return tuple(machine.name for machine in self.replicas)
 
     @property
     def agent_names(self) -> tuple[str, ...]:
-        """``a1`` …"""
+        """The agent names: ``a1``, ``a2`` and so on."""
         return tuple(machine.name for machine in self.agents)
 
 
 def stream(seed: int, name: str) -> Random:
-    """The seed's stream of that name; the same in every process, whatever its hash seed."""
+    """Return an independent RNG derived from the seed and `name`. It does not depend on PYTHONHASHSEED."""
     return Random(f"skerry:{seed}:{name}")  # noqa: S311  reproducible on purpose
 
 
 def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
-    """The cluster that `seed` stands for; `transport` overrides what it would have drawn."""
+    """Draw the profile for a seed. `transport` overrides the drawn transport."""
     row, number = divmod(seed, HTTP_ONE_IN)
     drawn: Transport = "http" if stream(row, "transport").randrange(HTTP_ONE_IN) == number else "direct"
     sizes = stream(seed, "sizes")
@@ -153,7 +148,7 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
 
 
 def _machines(dice: Random, letter: str, count: int, lease: LeaseShape) -> tuple[MachineShape, ...]:
-    """Clocks within the lease's drift bound: two of them differ by less than it."""
+    """Draw machines whose clocks drift apart by no more than the lease settings allow."""
     half = lease.drift_ppm // 2
     return tuple(
         MachineShape(
@@ -169,7 +164,7 @@ def _machines(dice: Random, letter: str, count: int, lease: LeaseShape) -> tuple
 
 
 def _nodes(dice: Random, count: int) -> tuple[NodeShape, ...]:
-    """The first two nodes are plain, so that plain work always has a place; others may be special."""
+    """Draw nodes. The first two are never tainted, so that unconstrained jobs can always be placed."""
     shapes = []
     for number in range(count):
         special = number >= 2 and dice.random() < 0.3
@@ -185,13 +180,13 @@ def _nodes(dice: Random, count: int) -> tuple[NodeShape, ...]:
 
 
 def _pooled(dice: Random, nodes: tuple[NodeShape, ...]) -> tuple[NodeShape, ...]:
-    """Perhaps some of those that may be special are in another pool."""
+    """Maybe move some nodes, other than the first two, to a second pool."""
     others = [number >= 2 and dice.randrange(100) < OTHER_POOL_PERCENT for number in range(len(nodes))]
     return tuple(replace(node, pool=OTHER_POOL) if other else node for node, other in zip(nodes, others, strict=True))
 
 
 def _equipped(dice: Random, nodes: tuple[NodeShape, ...]) -> tuple[NodeShape, ...]:
-    """Perhaps some have devices, fewer than are asked for."""
+    """Maybe give some nodes devices, fewer than the workload requests."""
     if dice.randrange(100) >= DEVICES_PERCENT:
         return nodes
     return tuple(replace(node, gpus=dice.choice((0, 1, 2)), fpgas=dice.choice((0, 1, 3))) for node in nodes)
@@ -202,7 +197,7 @@ def _raft(dice: Random, reads: Random) -> RaftShape:
         read_lease_ms=reads.choice((0, 0, 0, 1_500, 6_000)),
         election_timeout_ms=dice.choice((800, 1_200, 1_600, 2_400)),
         snapshot_entries=dice.choice((48, 96, 192, 50_000)),
-        keep_tail_entries=dice.choice((0, 8, 32)),
+        snapshot_catchup_entries=dice.choice((0, 8, 32)),
         segment_bytes=dice.choice((1 << 16, 1 << 17)),
         snapshot_chunk_bytes=dice.choice((1 << 10, 1 << 12, 256 << 10)),
         max_inflight_messages=dice.choice((1, 4, 8)),

@@ -1,8 +1,4 @@
-"""What a campaign says: totals, failures with the line that repeats each, and what was never reached.
-
-Owns: the keys of `skerry sim` (DESIGN.md §13) and its words for people.
-Must not know: how seeds are run.
-"""
+"""The result of one seed, and the campaign report that ``skerry sim`` prints as text or JSON."""
 
 from __future__ import annotations
 
@@ -17,11 +13,11 @@ from chaos.sim.swarm.result import Failure, SeedResult
 
 FAILURES_SHOWN = 10
 WEAK_FROM_SEEDS = 100
-"""A campaign of fewer seeds is not blamed for what it never reached."""
+"""Coverage gaps are reported only for campaigns with at least this many seeds."""
 
 
 class FailedSeed(Struct, frozen=True):
-    """A seed that fails, the first checker that says so, and how to see it again."""
+    """A failing seed, its first violated checker and the command that reproduces it."""
 
     seed: int
     checker: str
@@ -29,27 +25,27 @@ class FailedSeed(Struct, frozen=True):
     repro: str
     all: tuple[Failure, ...]
     shrunk: str = ""
-    """A shorter run that fails alike; "" if none was looked for or found."""
+    """The command for a smaller run that fails the same checker, or ""."""
 
 
 class Compared(Struct, frozen=True):
-    """Seeds that were run again in a process with another hash seed, and those whose traces differ."""
+    """The determinism check: how many seeds were rerun in another process, and which produced a different trace."""
 
     seeds: int
     differing: tuple[int, ...]
 
 
 class Report(Struct, frozen=True):
-    """A campaign."""
+    """The results of a campaign."""
 
     seeds: int
     failures: tuple[FailedSeed, ...]
     unknown: dict[str, int]
-    """Checker → seeds in which it could not decide."""
+    """The number of seeds in which each checker was inconclusive."""
     sometimes: dict[str, int]
-    """Situation → seeds that reached it."""
+    """The number of seeds that reached each coverage point."""
     weak: tuple[str, ...]
-    """Situations that no seed reached."""
+    """Coverage points that no seed reached."""
     events: int
     steps: int
     virtual_s: float
@@ -62,17 +58,17 @@ class Report(Struct, frozen=True):
 
     @property
     def ok(self) -> bool:
-        """Nothing is violated, and what was run twice was the same."""
+        """Whether all seeds passed and all reruns produced the same trace."""
         return not self.failures and not (self.compared and self.compared.differing)
 
     @property
     def undecided(self) -> bool:
-        """Nothing is violated, and something could not be decided."""
+        """Whether the campaign passed but some checker was inconclusive."""
         return self.ok and bool(self.unknown)
 
 
 class Tally:
-    """Counts results up while a campaign runs; holds numbers alone, so that 20,000 seeds fit."""
+    """Accumulate results during a campaign. It keeps no traces, so memory use stays small."""
 
     def __init__(self, repro: Callable[[SeedResult], str]) -> None:
         self._repro = repro
@@ -88,12 +84,12 @@ class Tally:
 
     @property
     def failures(self) -> list[FailedSeed]:
-        """So far."""
+        """The failing seeds so far."""
         return self._failures
 
     @property
     def seeds(self) -> int:
-        """So far."""
+        """The number of seeds so far."""
         return len(self._sizes["events"])
 
     def add(self, result: SeedResult, shrunk: str = "") -> None:
@@ -115,7 +111,7 @@ class Tally:
             self.digests[result.seed] = result.digest
 
     def report(self, wall_s: float, *, compared: Compared | None = None, interrupted: bool = False) -> Report:
-        """The sum of it."""
+        """Build the report."""
         sizes = {name: values for name, values in self._sizes.items() if values}
         never = [name for name, count in sorted(self._sometimes.items()) if not count]
         return Report(
@@ -142,13 +138,13 @@ def _count(into: dict[str, int], names: Iterable[str]) -> None:
 
 
 def as_json(report: Report) -> dict[str, Any]:
-    """The object of ``-o json``."""
+    """Return the report as printed by ``-o json``."""
     built: dict[str, Any] = msgspec.to_builtins(report)
     return built
 
 
 def in_words(report: Report) -> list[str]:
-    """For people, a line each."""
+    """Format the report as lines of text."""
     lines = [
         f"{report.seeds} seeds, {report.events} events, {report.virtual_s:.0f} virtual seconds "
         f"in {report.wall_s:.1f} s ({_speed(report)} times real time)"

@@ -1,9 +1,3 @@
-"""The one line that repeats a run.
-
-Owns: spelling a run as a command, and reading the part of the schedule that it names.
-Must not know: how runs are carried out.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -14,7 +8,7 @@ from chaos.sim.swarm.profile import Policy, Transport
 
 
 class Wanted:
-    """What a command line asks for beyond the seed."""
+    """Command-line options that modify a seed's run: mutations, transport, a subset of faults and scheduling policy."""
 
     def __init__(
         self,
@@ -30,23 +24,23 @@ class Wanted:
         self.policy = policy
 
     def applied(self, plan: Plan) -> Plan:
-        """The seed's plan with the named faults alone, and the named order of what is ready.
+        """Return the plan with the selected faults and scheduling policy.
 
         Raises:
-            ScenarioInvalid: the seed has no fault of such a number.
+            ScenarioInvalid: A fault index is out of range.
         """
         if self.faults is not None:
             beyond = [number for number in self.faults if number >= len(plan.faults)]
             if beyond:
                 raise ScenarioInvalid(
                     f"seed {plan.seed} has no fault number {beyond[0]}",
-                    hint=f"it has {len(plan.faults)}, from 0; `skerry sim --seed {plan.seed} --plan` lists them",
+                    hint=f"`skerry sim --seed {plan.seed} --plan` lists its {len(plan.faults)} faults, numbered from 0",
                 )
             plan = plan.with_faults(tuple(plan.faults[number] for number in self.faults))
         return plan.with_policy(self.policy) if self.policy is not None else plan
 
     def line(self, seed: int) -> str:
-        """``skerry sim --seed 7 …``."""
+        """Return the ``skerry sim`` command that reproduces this run."""
         words = ["skerry", "sim", "--seed", str(seed)]
         for name in self.breaks:
             words += ["--break", name]
@@ -60,12 +54,12 @@ class Wanted:
 
 
 def parse_faults(text: str | None) -> tuple[int, ...] | None:
-    """``0,3`` or ``none``; raises ScenarioInvalid."""
+    """Parse the ``--faults`` option, such as ``0,3`` or ``none``. Raises ScenarioInvalid."""
     if text is None:
         return None
     if text == "none":
         return ()
     parts = text.split(",")
     if not all(part.isdecimal() for part in parts):
-        raise ScenarioInvalid(f"{text!r} names no faults", hint="give numbers, such as 0,3, or none")
+        raise ScenarioInvalid(f"{text!r} is not a list of fault numbers", hint="give numbers, such as 0,3, or none")
     return tuple(sorted({int(part) for part in parts}))

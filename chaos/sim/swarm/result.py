@@ -1,8 +1,3 @@
-"""What one seed's run says.
-
-Owns: the shape of a result.  Must not know: how a run comes about, or how results are counted up.
-"""
-
 from __future__ import annotations
 
 from msgspec import Struct
@@ -11,7 +6,7 @@ from chaos.sim.swarm.profile import Transport
 
 
 class Failure(Struct, frozen=True):
-    """One violated checker; `refs` name the events that prove it (``n/inc/i``)."""
+    """A violated checker. `refs` identifies the evidence as ``node/incarnation/sequence`` trace events."""
 
     checker: str
     detail: str
@@ -19,10 +14,13 @@ class Failure(Struct, frozen=True):
 
 
 class SeedResult(Struct, frozen=True):
-    """One run of one plan.
+    """The result of running one plan.
 
-    `unknown`: checkers that could not decide.  `sometimes`: which situations were reached.  `digest`: of the whole
-    trace's bytes, "" if not asked for.  `steps`: handles that the loop ran.
+    Attributes:
+        unknown: The checkers that were inconclusive.
+        sometimes: Whether each coverage point was reached.
+        steps: The number of callbacks that the event loop ran.
+        digest: The hash of the trace, or "" if it was not requested.
     """
 
     seed: int
@@ -41,5 +39,5 @@ class SeedResult(Struct, frozen=True):
 
     @property
     def failed(self) -> bool:
-        """Whether anything is violated."""
+        """Whether any checker was violated."""
         return bool(self.failures)

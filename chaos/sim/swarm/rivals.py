@@ -1,22 +1,16 @@
-"""Services that cannot share a node: they have the same ports, or are to be apart.
-
-Owns: drawing them, all at almost one moment, so that several replicas decide about the same nodes.
-Must not know: how a rule is kept.
-"""
-
 from __future__ import annotations
 
 from random import Random
 from typing import Any, Final
 
 PERCENT: Final = 20
-"""Of the seeds, have some."""
+"""Percentage of seeds with services that cannot share a node."""
 LOUD: Final = {"loud": "yes"}
 _APART: Final = {"topologyKey": "skerry/node", "labelSelector": {"matchLabels": LOUD}}
 
 
 def draw_rivals(dice: Random, job: dict[str, Any]) -> list[dict[str, Any]]:
-    """Job files like `job` that get in each other's way; perhaps none."""
+    """Maybe draw job files, based on `job`, that conflict through host ports or anti-affinity."""
     if dice.randrange(100) >= PERCENT:
         return []
     common = job | {"nodeSelector": {}, "replicas": 1, "priority": 0}

@@ -1,8 +1,4 @@
-"""One seed's run: a world, a cluster in it, clients and faults, and what the checkers say of its trace.
-
-Owns: putting the parts together, and the result of a run.
-Must not know: campaigns, the command line.
-"""
+"""Run one plan: build the simulated cluster, start the workloads and the nemesis, and check the trace."""
 
 from __future__ import annotations
 
@@ -38,28 +34,28 @@ from chaos.sim.swarm.phases import Phases
 from chaos.sim.swarm.plan import Plan
 from chaos.sim.swarm.result import Failure, SeedResult
 from chaos.sim.swarm.situations import situations
-from chaos.sim.swarm.vigils import Vigils
+from chaos.sim.swarm.vigils import FailoverWorkload
 from chaos.sim.world import World
 from chaos.trace.check import check_trace
 from chaos.trace.records import trace_of
 
 CLIENT: Final = "client"
 GIVEN_UP: Final = "was given up"
-"""What a checker says whose search ran out of steps."""
-OWN_CHECKERS: Final = frozenset({"own-invariants"})
-"""It repeats what the phases found themselves."""
+"""Text in the result of a checker whose search exceeded its step budget."""
+OWN_CHECKERS: Final = frozenset({"internal-assertions"})
+"""Ignored here, because it repeats the failures that the phases already reported."""
 
 Seen = tuple[list[Failure], list[Stretch], int, int]
-"""(failures seen on the way, what a follower of events was told, steps of the loop, virtual milliseconds)"""
+"""(failures found during the run, the event watcher's ranges, loop steps, virtual milliseconds)"""
 
 
 @contextmanager
 def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[Run]:
-    """A function that runs plans, with these breaks in force until the end of the context.
+    """Yield a function that runs plans, with the named mutations applied inside the context.
 
     Args:
-        breaks: deliberate bugs, by name.
-        out: write each run's trace here.
+        breaks: The names of the mutations.
+        out: A directory to write each run's trace to.
     """
     names = tuple(breaks)
 
@@ -67,7 +63,7 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
         return run_plan(plan, digest=digest, out=out, breaks=names)
 
     gc.collect()
-    gc.freeze()  # what is there now stays: collecting after each seed need not look at it
+    gc.freeze()  # exclude existing objects from the collection after each seed
     try:
         with quiet_log(), in_force(names):
             yield run
@@ -76,7 +72,7 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
 
 
 def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, breaks: tuple[str, ...] = ()) -> SeedResult:
-    """Run one plan and judge it."""
+    """Run one plan and check the result."""
     profile = plan.profile
     meta: dict[str, Any] = {"seed": plan.seed, "backend": "sim", "transport": profile.transport}
     recording = Recording(meta | ({"breaks": list(breaks)} if breaks else {}))
@@ -94,12 +90,12 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
         if out is not None:
             recording.write(out)
         result = _judged(plan, recording, seen, digest=digest)
-        recording.forget()  # what is gone already costs the collection at the world's end nothing
+        recording.forget()  # makes the final garbage collection cheaper
     return result
 
 
 def _judged(plan: Plan, recording: Recording, seen: Seen, *, digest: bool) -> SeedResult:
-    """What was seen on the way, and what the checkers say of the trace."""
+    """Run the checkers on the trace, and combine their findings with the failures from the run."""
     failures, told, steps, virtual_ms = seen
     trace = trace_of(recording.lives)
     found = check_trace(trace).invariants
@@ -136,16 +132,17 @@ def _carry_out(world: World, plan: Plan) -> Seen:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
         cluster = SimCluster(world, plan.profile, trace)
         cluster.ended = ended
-        async with machine.network.client(reuse=False) as client:  # kept ones may all be of before a power cut
+        # pooled connections could all be stale after a power loss
+        async with machine.network.client(reuse=False) as client:
             api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
             clients, guests = Clients(plan.load, api, trace), Guests(api, cluster)
             lockers = Lockers(plan.locks, api, trace, machine.clock.now_ns)
-            vigils = Vigils(plan.vigils, clients, cluster.replicas, cluster.leader)
-            injector, undertaker = Injector(cluster, trace, guests), Undertaker(plan.burial, api, cluster, trace)
-            saver = Saver(plan.saving, clients, cluster.replicas, _reads(world))
-            callers = (clients, lockers, vigils, saver)
+            failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
+            injector, undertaker = Injector(cluster, trace, guests), Undertaker(plan.node_loss, api, cluster, trace)
+            saver = Saver(plan.backup, clients, cluster.replicas, _reads(world))
+            callers = (clients, lockers, failover, saver)
             phases = Phases(plan, cluster, clients, callers, injector, guests, undertaker, trace)
-            follower = Follower(plan.follow, cluster.replicas, _reads(world))
+            follower = Follower(plan.watch, cluster.replicas, _reads(world))
             following = asyncio.create_task(follower.run())
             cluster.start()
             try:
@@ -162,16 +159,18 @@ def _carry_out(world: World, plan: Plan) -> Seen:
         failures.append(Failure("no-deadlock", str(error)))
     except Exception as error:
         failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
-    failures[:0] = [Failure("process-survives", str(each)) for each in ended]  # the cause of what did not recover
+    failures[:0] = [
+        Failure("no-unexpected-exit", str(each)) for each in ended
+    ]  # listed first, as the likely root cause
     failures += [
-        Failure("no-loose-exception", f"{life}: {message}: {error!r}")
-        for _, life, message, error in world.loop.failures
+        Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
+        for _, incarnation, message, error in world.loop.failures
     ]
     return failures, told, world.loop.steps, world.now_ns // 1_000_000
 
 
 def _reads(world: World) -> Reads:
-    """Streams of the replicas' APIs, over the direct transport."""
+    """Return a function that opens streaming API requests over the direct transport."""
     client, headers = DirectClient(world.network), {"Authorization": f"Bearer {API_TOKEN}"}
     return lambda replica, path: client.stream(api_address(replica), path, headers=headers)
 

@@ -1,16 +1,3 @@
-"""The schedule of faults of a seed.
-
-Owns: how many faults of which kinds make a schedule, and the rules that keep it fair.
-Must not know: how a fault is carried out (`injector`).
-
-A fault is a lease: it is in force from `at_ms` for `for_ms`.  A schedule is a list of them and
-nothing else, so that it can be shrunk, written down and replayed.  Roles ("leader") are
-resolved when the fault fires.
-
-Fair means: synced bytes are lost (wipe, rot) on fewer than half of the replicas in a whole run,
-because no consensus survives more.
-"""
-
 from __future__ import annotations
 
 from typing import Final
@@ -23,23 +10,25 @@ from chaos.sim.swarm.profile import Profile, stream
 FAULTS_LEAST: Final = 3
 FAULTS_MOST: Final = 9
 GUEST_ONE_IN: Final = 8
-"""So many seeds have one in which the membership changes: another replica costs time."""
+"""One seed in this many adds a replica. More would slow campaigns down."""
 ALONE_PERCENT: Final = 40
-"""Of the seeds, cut a leader off alone, whatever else is drawn: only then do logs part."""
+"""Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
 SUCCESSION_PERCENT: Final = 25
-"""Of these, have its successor die as soon as it is back."""
+"""Percentage of those isolations that are ``kill-successor`` faults."""
 ABDICATION_PERCENT: Final = 30
-"""Of these, cut it off while it hands over."""
+"""Percentage of those isolations that are ``interrupt-transfer`` faults."""
 VISIT_MS: Final = 100
-"""After a leader is cut off alone somebody joins, if anybody does: it may take a change that the others never see."""
+"""A replica is added this long after the leader is isolated, so that the leader may accept a change it cannot
+commit.
+"""
 APART: Final = ("members", "leaders")
-"""Groups of kinds that are drawn by themselves."""
+"""Fault groups that are drawn separately from the others."""
 
 
 def draw_faults(profile: Profile) -> tuple[Fault, ...]:
-    """The schedule of the profile's seed: a subset of the kinds, each perhaps several times, by time."""
+    """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
     dice = stream(profile.seed, "faults")
-    kinds = dice.sample([name for name in sorted(KINDS) if KINDS[name].group not in APART], dice.randint(2, 6))
+    kinds = dice.sample([name for name in KINDS if KINDS[name].group not in APART], dice.randint(2, 6))
     count = dice.randint(FAULTS_LEAST, FAULTS_MOST)
     drawn = [KINDS[name] for name in kinds[:count]]
     drawn += [KINDS[dice.choice(kinds)] for _ in range(count - len(drawn))]
@@ -47,15 +36,16 @@ def draw_faults(profile: Profile) -> tuple[Fault, ...]:
     alone = _alone(profile)
     visits = stream(profile.seed, "members")
     if visits.randrange(GUEST_ONE_IN) == 0:
-        guest = KINDS["guest"].draw(visits, profile)
+        guest = KINDS["add-member"].draw(visits, profile)
         at_ms = alone[0].at_ms + VISIT_MS if alone else guest.at_ms
         faults.append(replace(guest, at_ms=at_ms, for_ms=min(guest.for_ms, profile.safety_ms - at_ms)))
     faults += alone
-    return fair(tuple(sorted(faults, key=lambda fault: (fault.at_ms, fault.kind))), profile)
+    position = list(KINDS).index
+    return fair(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
 
 
 def _alone(profile: Profile) -> list[Fault]:
-    """Perhaps a fault that cuts a leader off alone."""
+    """Maybe draw one fault that isolates the leader."""
     islands = stream(profile.seed, "islands")
     if islands.randrange(100) >= ALONE_PERCENT:
         return []
@@ -69,9 +59,10 @@ def _alone(profile: Profile) -> list[Fault]:
 
 
 def fair(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
-    """Without the faults that would lose synced bytes of half of the replicas or more, or of one twice.
+    """Replace faults that no correct cluster could survive with milder ones.
 
-    Nor does a replica's clock run beyond the leases' bound where reads rest on it: its wall clock jumps instead.
+    Only a minority of replicas may lose synced data, once each. Further such faults become power losses. If lease reads
+    are enabled, excessive clock drift on a replica becomes a wall clock step.
     """
     allowed = (len(profile.replicas) - 1) // 2
     victims: list[str] = []
@@ -89,10 +80,10 @@ def fair(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
 
 
 def losers(faults: tuple[Fault, ...]) -> tuple[str, ...]:
-    """The replicas that lose synced bytes in this schedule, in order."""
+    """Return the replicas that lose synced data in this schedule."""
     return tuple(fault.nodes[0] for fault in faults if fault.kind in LOSING)
 
 
 def beyond_bounds(faults: tuple[Fault, ...]) -> bool:
-    """Whether the schedule breaks an assumption on which "one process at a time" rests."""
+    """Return whether the schedule violates the timing assumptions behind "at most one process per allocation"."""
     return any(fault.kind in UNBOUNDED for fault in faults)

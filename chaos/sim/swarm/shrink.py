@@ -1,7 +1,6 @@
-"""Shrinking a failure: the smallest part of a list that still fails.
+"""Shrink a failing input with delta debugging (ddmin), within a budget of trials.
 
-Owns: delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input",
-2002), bounded by a number of trials.  Must not know: what is in the list, or how a trial is run.
+See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ TRIALS_MAX = 64
 
 
 def shrink(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], trials_max: int = TRIALS_MAX) -> tuple[T, ...]:
-    """A part of `items` that still fails and of which no single item could be left out, trials permitting.
+    """Return a subsequence of `items` that still fails and from which no single item can be removed.
 
     Args:
-        items: fail as they are.
-        fails: one trial; deterministic.
-        trials_max: after so many, the smallest part found is returned.
+        items: An input that fails.
+        fails: Runs one trial. It must be deterministic.
+        trials_max: After this many trials, return the smallest failing input found so far.
     """
     return _Shrinking(fails, trials_max).run(tuple(items))
 
@@ -45,7 +44,7 @@ class _Shrinking:
         return items
 
     def _without_one_part(self, items: tuple[T, ...], parts: int) -> tuple[T, ...] | None:
-        """`items` without one of `parts` pieces, if that still fails."""
+        """Split `items` into `parts` chunks, and return it without the first chunk whose removal still fails."""
         size = len(items)
         for number in range(parts):
             first, last = number * size // parts, (number + 1) * size // parts

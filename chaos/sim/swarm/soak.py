@@ -1,10 +1,8 @@
-"""Tens of thousands of seeds: in parts, over all cores, going on where it was interrupted.
+"""Run a long, resumable fuzzing campaign on all CPU cores.
 
-``python -m chaos.sim.swarm.soak FOLDER SEEDS [FIRST]`` runs parts of `PART_SEEDS` as processes of their own.  Each
-leaves its report in the folder, and a part that has one is not run again; failures can be read in its log at once.
-``report.txt`` is the sum of all.
-
-Owns: the parts, their files, and adding reports up.  Must not know: how a seed is run, or what a checker means.
+``python -m chaos.fuzz.soak DIRECTORY SEEDS [FIRST]`` splits the seeds into parts and runs each in a subprocess. Each
+part writes a log and a report to the directory, and parts that already have a report are skipped. ``report.txt`` holds
+the totals.
 """
 
 from __future__ import annotations
@@ -24,13 +22,13 @@ from chaos.sim.swarm.report import WEAK_FROM_SEEDS, Compared, Report, in_words
 
 PART_SEEDS: Final = 500
 ENDED: Final = (0, 1, 6)
-"""Exit codes of a campaign that came to its end."""
+"""Exit codes of a campaign that ran to completion."""
 _report_decoder = msgspec.json.Decoder(Report)
-"""Made here since two threads that meet a type for the first time at once can crash the interpreter (msgspec 0.22)."""
+"""Created at import, because two threads that first decode a type at the same time can crash msgspec 0.22."""
 
 
 def soak(folder: Path, seeds: int, first: int = 0, *, part_seeds: int = PART_SEEDS) -> Report:
-    """Run what is missing of these seeds; returns the sum of all parts."""
+    """Run the parts that have no report yet, and return the combined report."""
     folder.mkdir(parents=True, exist_ok=True)
     starts = range(first, first + seeds, part_seeds)
     sizes = [min(part_seeds, first + seeds - start) for start in starts]
@@ -42,14 +40,14 @@ def soak(folder: Path, seeds: int, first: int = 0, *, part_seeds: int = PART_SEE
 
 
 def _part(folder: Path, start: int, seeds: int) -> Report:
-    """The report of one part, from its file if it was run before."""
+    """Run one part unless its report exists, and return the report."""
     file = folder / f"{start}-{start + seeds - 1}.json"
     if not file.exists():
         command = [sys.executable, "-m", "skerry", "sim", "--from", str(start), "--seeds", str(seeds), "-o", "json"]
         with file.with_suffix(".log").open("wb") as progress:
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=progress, check=False)  # noqa: S603
         if done.returncode not in ENDED:
-            raise SystemExit(f"seeds from {start} on: ended with code {done.returncode}; run it again to go on")
+            raise SystemExit(f"the part starting at seed {start} exited with code {done.returncode}; rerun to resume")
         unfinished = file.with_suffix(".part")
         unfinished.write_bytes(done.stdout)
         unfinished.rename(file)
@@ -58,7 +56,7 @@ def _part(folder: Path, start: int, seeds: int) -> Report:
 
 
 def added(parts: Sequence[Report]) -> Report:
-    """Several campaigns as one; a median is that of the parts' medians."""
+    """Merge campaign reports. Each median is the median of the parts' medians."""
     sometimes = _sums(part.sometimes for part in parts)
     compared = [part.compared for part in parts if part.compared is not None]
     names, seeds = parts[0].ranges, sum(part.seeds for part in parts)
@@ -91,7 +89,7 @@ def _sums(counts: Iterable[dict[str, int]]) -> dict[str, int]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Exit 1 when a seed failed."""
+    """Run a soak test. Return 1 if any seed failed."""
     folder, *numbers = arguments
     report = soak(Path(folder), *map(int, numbers))
     sys.stdout.write((Path(folder) / "report.txt").read_text())

@@ -1,7 +1,6 @@
-"""How often what ended was tried again, and how soon, by the rules of the job file.
+"""Check that attempts were restarted as `restartPolicy`, `backoffLimit` and the restart backoff require.
 
-Owns: the arithmetic of `restartPolicy`, `backoffLimit` and the back-off, worked out here anew from what is remembered
-of each allocation's attempts.  Must not know: the counters by which the scheduler decides.
+The rules are recomputed from each allocation's attempt history, independently of the scheduler's counters.
 """
 
 from __future__ import annotations
@@ -19,39 +18,39 @@ from scheduler.state.jobs import JobRecord
 FIRST_MS: Final = 1_000
 LONGEST_MS: Final = 30_000
 LONG_RUN_MS: Final = 60_000
-"""Whoever ran for so long begins anew."""
+"""An attempt that ran this long resets the backoff."""
 
 
 class Try(Struct, frozen=True):
-    """One attempt, as it is remembered."""
+    """One entry in an allocation's attempt history."""
 
     epoch: int
     state: AllocationState
     stopped_index: int
-    """Of the decision that ended it; 0 = none did."""
+    """The log index of the decision to stop it, or 0 if it exited on its own."""
     placed_ms: int
     started_ms: int
     ended_ms: int
 
 
 class Count(Struct, frozen=True):
-    """Where an allocation stands after some tries; `pause_ms`: before the next one."""
+    """An allocation's restart counters after a sequence of attempts."""
 
     failures: int = 0
     short_runs: int = 0
 
     @property
     def pause_ms(self) -> int:
-        """Twice as long after each short run."""
+        """The backoff before the next attempt, which doubles after each short run."""
         return min(FIRST_MS * 2 ** (self.short_runs - 1), LONGEST_MS) if self.short_runs else 0
 
 
 def mistried(state: State, *, wall_is_even: bool = True) -> str:
-    """Whatever ended is tried again as often, and as late, as its job says; "" if all is.
+    """Return the first violation of the restart rules, or "".
 
     Args:
-        state: with everything reported.
-        wall_is_even: no replica's wall clock jumped, by which pauses count.
+        state: A state in which all exits have been reported.
+        check_backoff: Whether to check delays. Pass False if a replica's wall clock was stepped.
     """
     for record in state.books.jobs:
         if record.stopped or record.awaits_its_time or record.gang_failed:
@@ -64,7 +63,9 @@ def mistried(state: State, *, wall_is_even: bool = True) -> str:
 
 
 def _tried(state: State, record: JobRecord, ordinal: int) -> tuple[list[Try], bool]:
-    """An allocation's tries in the job's present revision and run, oldest first, and whether none is forgotten."""
+    """Return an allocation's attempts in the current revision and run, oldest first, and whether the list is
+    complete.
+    """
     attempts = state.books.attempts
     chain = attempts.chain(record.newest_row(ordinal))
     rows = [row for row in chain if record.is_present(attempts.version[row], attempts.epoch[row])]
@@ -81,18 +82,18 @@ def _tried(state: State, record: JobRecord, ordinal: int) -> tuple[list[Try], bo
 def _wrong(record: JobRecord, ordinal: int, tries: list[Try], *, whole: bool, wall_is_even: bool) -> str:
     count, policy, limit = Count(), record.policy, record.spec.backoff_limit
     for before, after in pairwise(tries):
-        if before.stopped_index == after.epoch:  # given up with its node, by the very placement of the next
+        if before.stopped_index == after.epoch:  # replaced because its node was lost
             continue
         if before.stopped_index:
             count = Count()
             continue
         count = _after(count, before)
         if not _goes_on(policy, before.state, count.failures, limit):
-            return f"was tried again after {count.failures} failures of {limit}, the last try {before.state.value}"
-        # A plan may be older than the end: it was made for the loss of a node that then came back.
+            return f"was restarted after {count.failures} failures (limit {limit}, last state {before.state.value})"
+        # A negative delay is valid: the replacement was planned for a lost node, which then came back.
         early_ms = after.placed_ms - before.ended_ms
         if wall_is_even and before.state is AllocationState.FAILED and 0 <= early_ms < count.pause_ms:
-            return f"was tried again {early_ms} ms after its end, not {count.pause_ms}"
+            return f"was restarted after {early_ms} ms, before its backoff of {count.pause_ms} ms"
     last, waits = tries[-1], ordinal in record.waiting
     if last.state in LIVE:
         return ""
@@ -100,8 +101,8 @@ def _wrong(record: JobRecord, ordinal: int, tries: list[Try], *, whole: bool, wa
     wanted = last.stopped_index > 0 or _goes_on(policy, last.state, count.failures, limit)
     if waits == wanted or not whole:
         return ""
-    again = "waits" if waits else "is not tried"
-    return f"{again} again: {count.failures} failures of {limit}, {last.state.value} last"
+    verdict = "is pending a restart" if waits else "was not restarted"
+    return f"{verdict} after {count.failures} failures (limit {limit}, last state {last.state.value})"
 
 
 def _after(count: Count, ended: Try) -> Count:

@@ -1,8 +1,6 @@
-"""Running seeds again in a process of its own, with another hash seed.
+"""Check determinism by rerunning seeds in a second process with a different PYTHONHASHSEED.
 
-Owns: that process and what it says.  Must not know: how the digests are judged.
-
-Two processes differ in what a simulator must not depend on: the order of sets, addresses of objects, what ran before.
+This exposes any dependence on set order, object addresses or earlier runs.
 """
 
 from __future__ import annotations
@@ -21,17 +19,17 @@ SEED_TIMEOUT_S = 60
 
 
 class SecondRunFailed(ChaosError):
-    """The process that repeats seeds ended without an answer."""
+    """The subprocess that reruns seeds did not return their digests."""
 
     code = "second-run-failed"
 
 
 class SecondRun:
-    """A process that runs `seeds` again beside this one, under another hash seed; ended with the context.
+    """A subprocess that reruns seeds concurrently. It is killed when the context exits.
 
     Args:
-        seeds: to run.
-        options: of `skerry sim`, as the first run had them.
+        seeds: The seeds to rerun.
+        options: The ``skerry sim`` options of the first run.
     """
 
     def __init__(self, seeds: Sequence[int], options: Sequence[str]) -> None:
@@ -50,14 +48,14 @@ class SecondRun:
         self._process.communicate()
 
     def digests(self, seeds: Sequence[int]) -> dict[int, str]:
-        """The trace digests of those of its seeds; waits for all of them.
+        """Wait for the subprocess and return the trace digests of these seeds.
 
         Raises:
-            SecondRunFailed: it did not answer.
+            SecondRunFailed: The subprocess failed or timed out.
         """
         try:
             said, _ = self._process.communicate(timeout=SEED_TIMEOUT_S * (1 + len(self._seeds)))
             found = json.loads(said)["digests"]
             return {seed: found[str(seed)] for seed in seeds}
         except (subprocess.SubprocessError, ValueError, KeyError) as error:
-            raise SecondRunFailed(f"the second run did not answer: {error!r}") from None
+            raise SecondRunFailed(f"the second run did not return its digests: {error!r}") from None

@@ -1,12 +1,3 @@
-"""Callers who stay with a leader while it is parted from its cluster, or ends.
-
-Owns: what each of them asks in which order.
-Must not know: when they come (`vigil_load`), how a call is made (`clients`), or what breaks meanwhile.
-
-All calls are about one job, which takes no place: it is written at the leader of that moment, then elsewhere, and read
-at both, so that a history of it shows what a stale answer or a lost write would do.
-"""
-
 from __future__ import annotations
 
 import asyncio
@@ -15,65 +6,69 @@ from itertools import product
 from typing import Any, Final, Protocol
 
 from chaos.sim.swarm.load import Call
-from chaos.sim.swarm.vigil_load import Vigil
+from chaos.sim.swarm.vigil_load import FailoverProbe
 
 JOB: Final = "watched"
 
 
 class Carries(Protocol):
-    """Makes a call, again and elsewhere if it has to; see `clients.Clients`."""
+    """The part of `Clients` that failover probes use."""
 
     async def carry_out(self, call: Call) -> bool:
-        """Whether it was acknowledged."""
+        """Make a call with retries, and return whether it was acknowledged."""
         ...
 
 
-class Vigils:
-    """Carries them out.
+class FailoverWorkload:
+    """Run failover probes: write to the leader as a fault begins, write to another replica, then read from both.
+
+    All calls use one job with zero replicas, so its history exposes stale reads and lost writes.
 
     Args:
-        leader: who leads at this moment, as seen from outside.
+        leader: Returns the current leader.
     """
 
     def __init__(
         self,
-        vigils: tuple[Vigil, ...],
+        probes: tuple[FailoverProbe, ...],
         clients: Carries,
         replicas: tuple[str, ...],
         leader: Callable[[], str | None],
     ) -> None:
-        self._vigils = vigils
+        self._probes = probes
         self._clients = clients
         self._replicas = replicas
         self._leader = leader
 
     async def run(self) -> None:
-        """All of them, each at its time; returns when the last has its answers."""
+        """Start each probe at its planned time, and wait for all of them."""
         loop = asyncio.get_running_loop()
         start = loop.time()
         async with asyncio.TaskGroup() as group:
-            for vigil in self._vigils:
-                await asyncio.sleep(start + vigil.at_ms / 1000 - loop.time())
-                group.create_task(self._keep(vigil))
+            for probe in self._probes:
+                await asyncio.sleep(start + probe.at_ms / 1000 - loop.time())
+                group.create_task(self._keep(probe))
 
-    async def _keep(self, vigil: Vigil) -> None:
+    async def _keep(self, probe: FailoverProbe) -> None:
         replicas, leader = self._replicas, self._leader()
         first = replicas.index(leader) if leader in replicas else 0
-        here, there = replicas[first], replicas[(first + vigil.other) % len(replicas)]
+        here, there = replicas[first], replicas[(first + probe.other) % len(replicas)]
         async with asyncio.TaskGroup() as group:
-            for number in range(vigil.writes):
-                group.create_task(self._clients.carry_out(_write(vigil, number, here)))
-            if vigil.hands_over:
-                group.create_task(self._clients.carry_out(Call(0, "hand-over", vigil.to, f"{vigil.name}.to", here)))
-            await asyncio.sleep(vigil.wait_ms / 1000)
-            await self._clients.carry_out(_write(vigil, vigil.writes, there))
+            for number in range(probe.writes):
+                group.create_task(self._clients.carry_out(_write(probe, number, here)))
+            if probe.transfer:
+                group.create_task(
+                    self._clients.carry_out(Call(0, "transfer-leader", probe.to, f"{probe.name}.to", here))
+                )
+            await asyncio.sleep(probe.wait_ms / 1000)
+            await self._clients.carry_out(_write(probe, probe.writes, there))
             for kind, replica in product(("read", "list"), (here, there)):
-                asked = Call(0, kind, JOB, f"{vigil.name}.{kind}.{replica}", replica)
+                asked = Call(0, kind, JOB, f"{probe.name}.{kind}.{replica}", replica)
                 group.create_task(self._clients.carry_out(asked))
 
 
-def _write(vigil: Vigil, number: int, replica: str) -> Call:
-    request = f"{vigil.name}.{number}"
+def _write(probe: FailoverProbe, number: int, replica: str) -> Call:
+    request = f"{probe.name}.{number}"
     job: dict[str, Any] = {
         "name": JOB,
         "kind": "batch",

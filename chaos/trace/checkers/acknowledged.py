@@ -1,8 +1,4 @@
-"""Nothing acknowledged is lost.
-
-Owns: matching answers to callers (`op`) with what replicas committed and applied (`commit`, `job`).
-Must not know: how answers travel.
-"""
+"""Checkers for client requests: acknowledged writes are durable, retries are idempotent, histories linearizable."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from chaos.trace.events import FLUSH_MS, Event, LifeFacts, Trace
 
 WRITES = ("submit", "stop")
 TOLD_S = 0.001
-"""Two processes' events of one millisecond have no order."""
+"""Events from different processes within one millisecond have no defined order."""
 
 
 def acknowledged_writes(trace: Trace) -> list[Event]:
-    """The first `ok` of every request for a change, in order."""
+    """Return the first `ok` event of every write request, in order."""
     found: dict[str, Event] = {}
     for event in trace.kind("op"):
         if event.f.get("ph") == "ok" and event.f.get("op") in WRITES and acknowledged_index(event) > 0:
@@ -29,13 +25,13 @@ def acknowledged_writes(trace: Trace) -> list[Event]:
 
 
 def acknowledged_index(event: Event) -> int:
-    """The log index that an answer names; -1 if none."""
+    """Return the log index in a response, or -1 if it has none."""
     index = event.part("value").get("index")
     return index if isinstance(index, int) else -1
 
 
 class _Applied:
-    """What each life applied: job events by index, and how far it got."""
+    """The applied job events by index, and the highest index that each incarnation applied."""
 
     def __init__(self, trace: Trace) -> None:
         self.jobs: dict[int, list[Event]] = {}
@@ -47,20 +43,20 @@ class _Applied:
         for event in trace.kind("apply", "job", "place", "node"):
             if event.n in trace.voters:
                 life, index = (event.n, event.inc), event.number("index")
-                # an event of the same index may still follow; one of a higher index proves the lower ones done
+                # More events may follow at the same index, so only the lower indexes are known to be complete.
                 self.reached[life] = max(self.reached.get(life, 0), index if event.k == "apply" else index - 1)
 
     def skipped(self, life: tuple[str, str], index: int) -> bool:
-        """Whether that life took a snapshot in the place of applying `index`."""
+        """Return whether the incarnation installed a snapshot instead of applying `index`."""
         jumps = self._installs.get(life, [])
         return any(event.number("index") >= index for event in jumps) and not self._ranges.by(life, index)
 
 
 def no_acknowledged_placement_lost(trace: Trace) -> Finding:
-    """Every acknowledged submit or stop is committed, and applied at its index wherever that was reached."""
+    """Check that every acknowledged write is committed, and applied by every replica that reached its index."""
     verdict = Verdict("no-acknowledged-placement-lost")
     if not trace.voters:
-        return verdict.finding("the trace holds nothing of any replica")
+        return verdict.finding("the trace has no replica events")
     applied = _Applied(trace)
     commits = _Commits(trace)
     for answer in acknowledged_writes(trace):
@@ -72,7 +68,7 @@ def no_acknowledged_placement_lost(trace: Trace) -> Finding:
 
 
 def lost_answers(trace: Trace) -> list[Event]:
-    """The acknowledged writes that were certainly lost."""
+    """Return the acknowledged writes that were definitely lost."""
     applied, commits, lost = _Applied(trace), _Commits(trace), []
     for answer in acknowledged_writes(trace) if trace.voters else ():
         verdict = Verdict("one")
@@ -85,15 +81,15 @@ def lost_answers(trace: Trace) -> list[Event]:
 
 
 class _Commits:
-    """Which acknowledged indexes were committed, by whom first."""
+    """The first commit event for each acknowledged index."""
 
     def __init__(self, trace: Trace) -> None:
         self._seen: dict[int, Event] = {}
         founders = [name for meta in trace.kind("meta") for name in _names(meta.f.get("nodes"))]
         self.all_told = all(trace.is_whole(replica) for replica in {*trace.voters, *founders})
-        """Whether no commit of any replica is missing from the trace, so that the first one there was the first."""
+        """Whether every replica's trace is complete, so that the first traced commit really was the first."""
         self.unheard = sorted(name for name in set(founders) if not trace.lives_of(name))
-        """Replicas whose files are missing."""
+        """Replicas whose trace files are missing."""
         open_ = sorted({acknowledged_index(answer) for answer in acknowledged_writes(trace)})
         for event in trace.kind("commit"):
             covered = slice(bisect_left(open_, event.number("first")), bisect_right(open_, event.number("index")))
@@ -101,7 +97,7 @@ class _Commits:
             del open_[covered]
 
     def first(self, index: int) -> Event | None:
-        """The first commit that covers `index`."""
+        """Return the first commit that covers `index`."""
         return self._seen.get(index)
 
 
@@ -114,20 +110,20 @@ def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, answer: Eve
     commit = commits.first(index)
     if commit is not None:
         if commit.t > answer.t + TOLD_S and commits.all_told:
-            verdict.violated(f"{answer.text('id')} was answered before index {index} was committed", answer, commit)
+            verdict.violated(f"{answer.text('id')} was acknowledged before index {index} was committed", answer, commit)
         elif commit.ms > answer.ms + FLUSH_MS:
-            verdict.unknown(f"the commit of {index} is told later than its answer: another told it first")
+            verdict.unknown(f"the commit of {index} was traced after its response; an earlier one may be missing")
         return
     blind = commits.unheard + [voter for voter in trace.voters if _ended_before(trace, voter, answer)]
-    text = f"{answer.text('id')} was answered ok at index {index}, which no replica ever committed"
+    text = f"{answer.text('id')} was acknowledged at index {index}, which no replica ever committed"
     if blind:
-        verdict.unknown(f"{text}; the trace of {', '.join(blind)} may miss it")
+        verdict.unknown(f"{text}; the trace of {', '.join(blind)} may be incomplete")
     else:
         verdict.violated(text, answer)
 
 
 def _ended_before(trace: Trace, voter: str, answer: Event) -> bool:
-    """Whether the voter's trace may lack the time just before the answer."""
+    """Return whether the voter's trace may be missing events from just before the response."""
     lives = [facts for facts in trace.lives_of(voter) if facts.first_hlc <= answer.hlc]
     if not lives:
         return False
@@ -138,7 +134,7 @@ def _blind(facts: LifeFacts, answer: Event) -> bool:
     if facts.gap:
         return True
     if facts.last_hlc >= answer.hlc:
-        return False  # it wrote events from after the answer: those from before it are there
+        return False  # it flushed later events, so the earlier ones are present
     return facts.may_have_lost(answer.hlc)
 
 
@@ -151,7 +147,7 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, answer: Ev
                 holders.append(event.n)
         else:
             verdict.violated(
-                f"{request} was answered ok at index {index}, but {event.n} applied {event.text('request_id')} there",
+                f"{request} was acknowledged at index {index}, but {event.n} applied {event.text('request_id')} there",
                 answer,
                 event,
             )
@@ -164,7 +160,7 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, answer: Ev
                 f"{life[0]} applied past index {index} without the acknowledged {request}", answer, *witness
             )
     if len(holders) < trace.majority:
-        verdict.unknown(f"{request} at index {index} is seen applied on {', '.join(holders) or 'nobody'} only")
+        verdict.unknown(f"{request} at index {index} was only seen applied on {', '.join(holders) or 'no replica'}")
 
 
 def _witness(trace: Trace, life: tuple[str, str], index: int) -> list[Event]:
@@ -178,7 +174,7 @@ EFFECTIVE = ("created", "replaced", "stopped")
 
 
 def one_effect_per_request(trace: Trace) -> Finding:
-    """A request id that is asked again, however often, changes the state once, until its job is collected."""
+    """Check that a request ID changes the state at most once, until its job is garbage collected."""
     verdict = Verdict("one-effect-per-request")
     effects: dict[tuple[str, str, int], Event] = {}
     collected: dict[str, set[int]] = {}
@@ -202,8 +198,8 @@ def one_effect_per_request(trace: Trace) -> Finding:
 
 
 def refused_without_effect(trace: Trace) -> Finding:
-    """What callers were told was not done has no effect: only an attempt whose end is open, or good, may have one."""
-    verdict = Verdict("refused-without-effect")
+    """Check that a request has no effect if every try of it was rejected as not applied."""
+    verdict = Verdict("rejected-without-effect")
     attempts = _attempts(trace)
     seen: set[tuple[str, str]] = set()
     for event in trace.kind("job"):
@@ -215,20 +211,20 @@ def refused_without_effect(trace: Trace) -> Finding:
         verdict.checked += len(before)
         refusals = [end for _, end in before if end is not None and end.f.get("ph") == "fail"]
         if before and len(refusals) == len(before):
-            text = f"{request[1]} was refused as not done ({refusals[-1].text('code')}), and changed {request[0]}"
+            text = f"{request[1]} was rejected ({refusals[-1].text('code')}), but changed {request[0]}"
             verdict.violated(f"{text} at index {event.number('index')}", refusals[-1], event)
-    return verdict.finding("no caller told of its attempts to change a job")
+    return verdict.finding("no client traced a write request")
 
 
 REMEMBERED = 64
-"""So many requests of a job are told again what they were told first."""
+"""Number of request IDs per job that the scheduler remembers for deduplication."""
 BY_THE_STATE = ("version-conflict", "over-quota", "too-many-allocations")
-"""Refusals that look at the job as it is, which a request that was carried out may have changed itself."""
+"""Errors that depend on the job's state, which the original request may itself have changed."""
 
 
 def same_answer_again(trace: Trace) -> Finding:
-    """Whoever asks again under the id of a request that was carried out is told so, until its job is collected."""
-    verdict = Verdict("same-answer-again")
+    """Check that retrying an applied request returns the original result, until its job is garbage collected."""
+    verdict = Verdict("idempotent-retry")
     collected_s: dict[str, float] = {}
     done: dict[tuple[str, str], Event] = {}
     for event in trace.kind("job"):
@@ -247,18 +243,18 @@ def same_answer_again(trace: Trace) -> Finding:
             verdict.checked += 1
             index, code = acknowledged_index(answer), answer.text("code")
             if answer.f.get("ph") == "ok" and 0 < index != effect.number("index"):
-                told = f"answered with index {index}"
+                told = f"acknowledged with index {index}"
             elif answer.f.get("ph") == "fail" and code in BY_THE_STATE and asked.t > effect.t + TOLD_S:
-                told = f"refused ({code})"
+                told = f"rejected ({code})"
             else:
                 continue
-            text = f"{request[1]} took effect at index {effect.number('index')}, and was {told} when it was asked again"
+            text = f"{request[1]} took effect at index {effect.number('index')}, but its retry was {told}"
             verdict.violated(text, effect, answer)
-    return verdict.finding("no request was answered that changed a job")
+    return verdict.finding("no request that changed a job got a response")
 
 
 def _attempts(trace: Trace) -> dict[tuple[str, str], list[tuple[Event, Event | None]]]:
-    """(job, request id) → (asked, answered) of each attempt, as callers outside the cluster told it."""
+    """Return the client-side (invocation, response) of each try, by (job, request ID)."""
     found: dict[tuple[str, str], list[tuple[Event, Event | None]]] = {}
     for event in trace.kind("op"):
         if event.f.get("op") not in WRITES or event.n in trace.voters:

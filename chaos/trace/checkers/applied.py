@@ -1,8 +1,3 @@
-"""What applying owes to the log and to memory: each entry once, and no row kept for what is forgotten.
-
-Owns: the promises of one replica's state machine to itself.  Must not know: other replicas.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
@@ -12,7 +7,7 @@ from chaos.trace.events import Event, Life
 
 
 class AppliedOnce(Rule):
-    """An entry is applied once: no plan finds its own placement there already."""
+    """A replica applies each entry once: a plan never finds its own placement already made."""
 
     name = "applied-once"
     nothing = "nothing was placed"
@@ -22,12 +17,12 @@ class AppliedOnce(Rule):
         self._bound: dict[Life, tuple[int, dict[str, Event]]] = {}
 
     def on_disk(self, event: Event) -> None:
-        """Whose state is replaced applies entries again."""
+        """Reset after a snapshot replaces the state, because entries are then applied again."""
         if event.f.get("op") in REPLACED:
             self._bound.pop((event.n, event.inc), None)
 
     def on_place(self, event: Event) -> None:
-        """A placement is bound or refused."""
+        """Check a placement that was bound or rejected."""
         life, index, do = (event.n, event.inc), event.number("index"), event.f.get("do")
         if do not in ("bind", "refuse"):
             return
@@ -38,7 +33,7 @@ class AppliedOnce(Rule):
         self.verdict.checked += 1
         if allocation in bound and bound[allocation].number("attempt") == event.number("attempt"):
             self.verdict.violated(
-                f"{event.n} applied entry {index} twice: it bound {allocation}, and then took it up again",
+                f"{event.n} applied entry {index} twice: it bound {allocation}, and then processed it again",
                 bound[allocation],
                 event,
             )
@@ -47,7 +42,7 @@ class AppliedOnce(Rule):
 
 
 class NoSlotLeaked(Rule):
-    """With a job all rows of its attempts are given back: no more are taken than attempts of the jobs that are left."""
+    """Garbage collecting a job frees its table rows: rows in use never outnumber the remaining attempts."""
 
     name = "no-slot-leaked"
     nothing = "no job was collected"
@@ -58,18 +53,18 @@ class NoSlotLeaked(Rule):
         self._blind: set[Life] = set()
 
     def on_disk(self, event: Event) -> None:
-        """A life that begins with a snapshot does not see all attempts."""
+        """Skip incarnations that install a snapshot, because they do not trace every attempt."""
         if event.f.get("op") in REPLACED:
             self._blind.add((event.n, event.inc))
 
     def on_place(self, event: Event) -> None:
-        """An attempt takes a row."""
+        """Count the row of a new attempt."""
         if event.f.get("do") == "bind":
             mine = self._bound.setdefault((event.n, event.inc), {})
             mine.setdefault(event.text("job"), set()).add(attempt_of(event))
 
     def on_job(self, event: Event) -> None:
-        """Perhaps a job is collected; of several in one command only the last tells the rows after all."""
+        """Check the row count after a collection. Only the last event of a batch reports it."""
         life = (event.n, event.inc)
         if event.f.get("do") != "collect" or life in self._blind:
             return
@@ -82,6 +77,6 @@ class NoSlotLeaked(Rule):
         left = sum(len(attempts) for attempts in mine.values())
         if rows > left:
             self.verdict.violated(
-                f"{event.n} keeps {rows} rows after {event.text('job')} was collected, and {left} attempts are left",
+                f"{event.n} keeps {rows} rows after {event.text('job')} was collected, but only {left} attempts remain",
                 event,
             )

@@ -1,7 +1,7 @@
-"""What every checker is, and what it returns.
+"""Building blocks for checkers.
 
-Owns: the finding's shape, the rule that nothing is claimed without having been checked, and how rules that
-walk forward are fed: one pass over the events for all of them.  Must not know: any invariant.
+A checker is a function from a `Trace` to a `Finding`. A `Rule` is an incremental checker that receives one event at a
+time, so it can also watch a run in progress. A checker that compared nothing reports "unknown", never success.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ REFS_MAX = 20
 
 
 class Finding(Struct, frozen=True):
-    """The outcome of one invariant.
+    """The result of checking one invariant.
 
-    `ok`: True = held wherever checked; False = violated; None = unknown (nothing to check, or
-    the evidence was lost).  `checked` counts what was compared.  `refs` name the events
-    (``n/inc/i``) that prove a violation, and `detail` says it in words.
+    Attributes:
+        ok: True if it held, False if it was violated, None if there was nothing to check or evidence is missing.
+        checked: Number of comparisons made.
+        refs: The events (``node/incarnation/number``) that prove a violation.
+        detail: A description for the user.
     """
 
     name: str
@@ -36,7 +38,7 @@ Handler = Callable[[Event], None]
 
 
 class Verdict:
-    """Collects what a checker sees; the first violation is the one that is told."""
+    """Accumulate a checker's observations into a `Finding`. Only the first violation is described."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -48,7 +50,7 @@ class Verdict:
         self._unknown_detail = ""
 
     def violated(self, detail: str, *events: Event) -> None:
-        """A violation, proven by these events."""
+        """Record a violation and the events that prove it."""
         self.violations += 1
         if not self._detail:
             self._detail = detail
@@ -57,7 +59,7 @@ class Verdict:
                 self._refs.append(event.ref)
 
     def unknown(self, detail: str) -> None:
-        """Something that the evidence left cannot decide."""
+        """Record a case that the available evidence cannot decide."""
         self.undecided += 1
         self._unknown_detail = self._unknown_detail or detail
 
@@ -67,7 +69,7 @@ class Verdict:
         self.unknown(detail)
 
     def finding(self, nothing: str) -> Finding:
-        """The outcome; `nothing` says what was missing when nothing could be checked."""
+        """Return the result. `empty_reason` becomes the detail if nothing was checked."""
         if self.violations:
             more = f" (and {self.violations - 1} more)" if self.violations > 1 else ""
             return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more)
@@ -78,18 +80,18 @@ class Verdict:
 
 
 class Rule:
-    """One invariant, fed event by event in the trace's order: a method ``on_KIND`` takes the events of a kind.
+    """An incremental checker. A method named ``on_KIND`` receives the events of that kind in trace order.
 
-    A rule sees a violation at the event that completes it, so it serves a run that is still going (`Watch`).  What only
-    the whole trace can tell, above all whether something is missing from it, is decided in `finish`.
+    A rule reports a violation at the event that completes it. Decisions that need the whole trace, such as whether
+    events are missing, belong in `finish`.
     """
 
     name: ClassVar[str]
     nothing: ClassVar[str]
-    """What was missing when nothing could be checked."""
+    """The finding's detail when there was nothing to check."""
     kinds: ClassVar[tuple[str, ...]] = ()
     types: ClassVar[dict[str, tuple[str, ...]]] = {}
-    """Of these kinds only the events of these types are taken (`send` and `recv`: most of a trace)."""
+    """Message types to receive, by event kind. This filters `send` and `recv`, which make up most of a trace."""
 
     def __init_subclass__(cls) -> None:
         cls.kinds = tuple(name[3:] for name in sorted(dir(cls)) if name.startswith("on_"))
@@ -98,45 +100,41 @@ class Rule:
         self.verdict = Verdict(self.name)
 
     def finish(self, trace: Trace) -> None:
-        """Decide what needed the whole trace."""
+        """Decide the cases that need the whole trace."""
 
     def finding(self) -> Finding:
-        """The outcome so far."""
+        """Return the result so far."""
         return self.verdict.finding(self.nothing)
 
 
 class RuleChecker:
-    """A rule as a function over a trace."""
+    """Adapt a `Rule` to the `Checker` function interface."""
 
     def __init__(self, rule: type[Rule]) -> None:
         self.rule = rule
         self.__doc__ = rule.__doc__
 
     def __call__(self, trace: Trace) -> Finding:
-        """Walk the trace with a fresh rule."""
+        """Run a new instance of the rule over the trace."""
         (finding,) = walk(trace, [self.rule])
         return finding
 
 
 class Watch:
-    """Feeds rules while a run is going on.
-
-    Attributes:
-        rules: what is watched.
-    """
+    """Feed events to rules while a run is in progress."""
 
     def __init__(self, rules: Iterable[type[Rule]]) -> None:
         self.rules = [rule() for rule in rules]
         self._handlers = _Handlers(self.rules)
 
     def feed(self, event: Event) -> tuple[Finding, ...]:
-        """Take the next event; the rules that are violated now."""
+        """Process the next event and return the findings of all rules violated so far."""
         self._handlers.feed((event,))
         return tuple(rule.finding() for rule in self.rules if rule.verdict.violations)
 
 
 def walk(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
-    """One pass over the events for all rules; their findings in order."""
+    """Run all rules in one pass over the trace and return their findings in order."""
     made = [rule() for rule in rules]
     _Handlers(made).feed(trace)
     for rule in made:
@@ -145,12 +143,12 @@ def walk(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
 
 
 class _Handlers:
-    """Who takes which events."""
+    """A dispatch table from event kinds to rule methods."""
 
     def __init__(self, rules: Sequence[Rule]) -> None:
         self._by_kind: dict[str, list[Handler]] = {}
         self._by_type: dict[str, dict[str, list[Handler]]] = {}
-        """For kinds of which only some types are taken."""
+        """Handlers that want only certain message types."""
         for rule in rules:
             for kind in rule.kinds:
                 handler = getattr(rule, f"on_{kind}")
@@ -162,7 +160,7 @@ class _Handlers:
                     mine.append(handler)
 
     def feed(self, events: Iterable[Event]) -> None:
-        """Give each event to those who take it, in the order of the rules; most events are `send` and `recv`."""
+        """Pass each event to its handlers, in rule order."""
         by_kind, by_type = self._by_kind, self._by_type
         for event in events:
             handlers = by_kind.get(event.k)

@@ -1,9 +1,7 @@
-"""Disruption budgets: what the cluster stops for something else leaves as many running as the job asked for.
+"""Checkers for job policies: disruption budgets, rollouts, gangs, cron concurrency and tolerations.
 
-Owns: counting what runs, by what each replica applied.  Must not know: how victims are chosen.
-
-A stop that the trace does not tell of (fewer replicas) is noticed at its exit: until then a violation may be missed,
-but none is made up.
+They replay the changes that each replica applied. A stop that has no event of its own, such as a scale-down, is noticed
+only when the allocation exits. A violation can therefore be missed, but is never invented.
 """
 
 from __future__ import annotations
@@ -14,8 +12,8 @@ from chaos.trace.events import Event, Trace
 
 
 def budgets_kept(trace: Trace) -> Finding:
-    """Whoever makes room, or empties a node, takes no job below its disruption budget."""
-    verdict = Verdict("budgets-kept")
+    """Check that preemptions and drains never take a job below its disruption budget."""
+    verdict = Verdict("disruption-budget")
     for life, events in longest_views(trace, "job", "status", "place", "node", "preempt", "roll"):
         jobs = Running()
         for event in events:
@@ -32,15 +30,15 @@ def budgets_kept(trace: Trace) -> Finding:
                         needed,
                         event,
                     )
-    return verdict.finding("nothing that runs was stopped for the sake of something else")
+    return verdict.finding("no running allocation was preempted or moved")
 
 
 class Running:
-    """What one replica knows to run, by the changes that it applied.
+    """The allocations that are running according to one replica's applied changes.
 
     Attributes:
-        needed: the submission that said how many of a job have to run.
-        running: (epoch, node) by allocation, by job.
+        needed: By job, the submission that set its minimum number of running allocations.
+        running: (epoch, node) by job and allocation.
     """
 
     def __init__(self) -> None:
@@ -49,10 +47,10 @@ class Running:
         self._placed: dict[str, int] = {}
         """The newest epoch of each allocation."""
         self._stopped: dict[str, int] = {}
-        """The one that was told to stop, or ended; that it ran may be told after that."""
+        """The last epoch of each allocation that was stopped or exited. Its "running" report may arrive later."""
 
     def take(self, event: Event) -> list[str]:
-        """Take in a change; returns what runs no more because something else was to have its place."""
+        """Apply a change and return the running allocations that it preempted or moved."""
         match event.k:
             case "job":
                 self._submitted(event)
@@ -69,7 +67,7 @@ class Running:
                     for allocation in [name for name, (_, node) in mine.items() if node == event.text("node")]:
                         del mine[allocation]
             case "node":
-                self._stop([str(name) for name in event.many("evicted")])  # budgets are not asked
+                self._stop([str(name) for name in event.many("evicted")])  # taint evictions ignore budgets
             case "preempt":
                 return self._stop([str(name) for name in event.many("victims")])
             case "roll":
@@ -94,7 +92,7 @@ class Running:
             del mine[allocation]
 
     def _stop(self, allocations: list[str]) -> list[str]:
-        """Those of them that ran."""
+        """Mark the allocations as stopped and return those that were running."""
         self._stopped.update({name: self._placed.get(name, 0) for name in allocations})
         return [name for name in allocations if self.running.get(_job(name), {}).pop(name, None) is not None]
 

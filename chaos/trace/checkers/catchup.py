@@ -1,25 +1,21 @@
-"""A replica that comes back is caught up by few questions.
-
-Owns: how often a leader may guess wrong where a follower's log leaves its own.  Must not know: what is then sent.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
 from chaos.trace.events import Event, Life
 
 SPARE = 4
-"""Guesses beyond one a term: the first, a repeated one, and one each for a snapshot and a restart in between."""
+"""Probes allowed beyond one per term: the first, a duplicate, and one each for a snapshot and a restart."""
 
 
 class BoundedCatchUp(Rule):
-    """A leader finds where a follower's log leaves its own with one guess a term, not one an entry (§5.3).
+    """A leader finds where a follower's log diverges with one probe per term, not one per entry (§5.3).
 
-    A refused Append names the entry before it; guesses go down, while Appends that were under way go up.
+    Only rejections with a decreasing index count as probes. Appends that were already in flight have increasing
+    indexes.
     """
 
     name = "bounded-catch-up"
-    nothing = "no follower refused an Append"
+    nothing = "no follower rejected an Append"
     types = {"recv": ("append-reply",)}  # noqa: RUF012
 
     def __init__(self) -> None:
@@ -28,12 +24,12 @@ class BoundedCatchUp(Rule):
         self._guesses: dict[tuple[Life, int, str], list[Event]] = {}
 
     def on_role(self, event: Event) -> None:
-        """Only a term with a leader has entries."""
+        """Count the terms that had a leader. Only they have entries."""
         if event.f.get("role") == "leader":
             self._terms.add(event.number("term"))
 
     def on_recv(self, event: Event) -> None:
-        """Perhaps a refusal."""
+        """Count a rejected Append as a probe."""
         key = ((event.n, event.inc), event.number("term"), event.text("fr"))
         if event.f.get("accepted") is not False:
             self._guesses.pop(key, None)
@@ -46,7 +42,7 @@ class BoundedCatchUp(Rule):
         bound = len(self._terms) + SPARE
         if len(guesses) == bound + 1:
             self.verdict.violated(
-                f"{event.n} guessed {len(guesses)} times where the log of {key[2]} leaves its own, and there are "
+                f"{event.n} needed {len(guesses)} probes to find where the log of {key[2]} diverges, with only "
                 f"{len(self._terms)} terms",
                 guesses[0],
                 *guesses[-3:],

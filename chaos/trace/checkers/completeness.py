@@ -1,8 +1,4 @@
-"""Whether the trace is whole, and whether anything in it could have gone wrong.
-
-Owns: missing events that no note admits, violations that processes reported themselves, and what
-makes a clean result weak.  Must not know: consensus or placement.
-"""
+"""Checkers for the test run itself: the trace is complete, no assertion failed, and cut links carried no traffic."""
 
 from __future__ import annotations
 
@@ -11,7 +7,7 @@ from chaos.trace.events import Event, Life, Trace
 
 
 def trace_complete(trace: Trace) -> Finding:
-    """Every life's events are numbered 1..n without holes, but for those its notes admit to have dropped."""
+    """Check that each incarnation's events are numbered 1..n, apart from events it reported as dropped."""
     verdict = Verdict("trace-complete")
     broken = [life for life, facts in trace.lives.items() if not facts.unbroken]
     verdict.checked = len(trace.lives) - len(broken)
@@ -26,7 +22,7 @@ def trace_complete(trace: Trace) -> Finding:
         before = 0
         for event in events:
             if event.i == before:
-                verdict.violated(f"event {event.ref} is there twice", event)
+                verdict.violated(f"event {event.ref} appears twice", event)
             elif event.i > before + 1:
                 missing += event.i - before - 1
                 around = around or event
@@ -37,8 +33,8 @@ def trace_complete(trace: Trace) -> Finding:
 
 
 def own_invariants(trace: Trace) -> Finding:
-    """No process reported a broken invariant of its own (`inv`), and no internal error quarantined a job."""
-    verdict = Verdict("own-invariants")
+    """Check that no process reported a failed assertion (`inv`) and no internal error quarantined a job."""
+    verdict = Verdict("internal-assertions")
     verdict.checked = len(trace.events)
     for event in trace.kind("inv"):
         if event.f.get("ok") is False:
@@ -49,18 +45,18 @@ def own_invariants(trace: Trace) -> Finding:
 
 
 def absent_voters(trace: Trace) -> list[str]:
-    """Voters of which the trace holds nothing: was a machine left out when its files were collected?"""
+    """Return the configured voters that have no events, for example because their files were not collected."""
     named = {voter for note in trace.kind("note") for voter in note.part("voters")}
     return sorted(named - {node for node, _ in trace.lives})
 
 
 def weaknesses(trace: Trace) -> list[str]:
-    """Why a clean result would prove little; empty if it proves something."""
+    """Return the reasons why a clean result would prove little, if any."""
     reasons = []
     if not trace.kind("fault"):
         reasons.append("no fault was injected")
     if not any(event.f.get("ph") == "ok" for event in trace.kind("op")):
-        reasons.append("no operation was answered")
+        reasons.append("no operation succeeded")
     if not trace.kind("commit"):
         reasons.append("nothing was committed")
     gaps = sorted({facts.life[0] for facts in trace.lives.values() if facts.gap})
@@ -68,5 +64,5 @@ def weaknesses(trace: Trace) -> list[str]:
         reasons.append(f"events of {', '.join(gaps)} are missing")
     absent = absent_voters(trace)
     if absent:
-        reasons.append(f"the configuration also names {', '.join(absent)}, of which nothing is here")
+        reasons.append(f"the configuration also names {', '.join(absent)}, whose trace is missing")
     return reasons

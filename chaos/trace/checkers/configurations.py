@@ -1,7 +1,4 @@
-"""Everybody goes by the configurations that are committed, also whoever began with a snapshot.
-
-Owns: what a configuration owes to the log (Raft §6, §7).  Must not know: majorities.
-"""
+"""Checkers for Raft membership changes: configuration agreement and learner promotion (Raft paper §6, §7)."""
 
 from __future__ import annotations
 
@@ -15,10 +12,10 @@ from chaos.trace.events import Event, Life, Trace
 
 
 class ConfigurationKept(Rule):
-    """A committed configuration is the same everywhere, and a snapshot brings the one in force at its index (§7)."""
+    """Replicas agree on committed configurations, and a snapshot carries the one in effect at its index (§7)."""
 
-    name = "configuration-kept"
-    nothing = "no configuration was told by two replicas"
+    name = "configuration-agreement"
+    nothing = "no configuration was traced by two replicas"
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,14 +24,14 @@ class ConfigurationKept(Rule):
         self._pending: dict[Life, Event] = {}
         self._installed: list[tuple[Event, Roster | None]] = []
         self._went_by: list[tuple[Event, Roster]] = []
-        """Commits, each with what its replica went by then."""
+        """Each commit, with the configuration that its replica was using."""
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Track configuration changes."""
         self._rosters.note(event)
 
     def on_commit(self, event: Event) -> None:
-        """What a replica goes by, and has committed, is committed."""
+        """Compare the replica's configuration with those of other replicas once it is committed."""
         roster, life = self._rosters.of(event), (event.n, event.inc)
         if life in self._pending:
             self._installed.append((self._pending.pop(life), roster))
@@ -54,12 +51,12 @@ class ConfigurationKept(Rule):
             )
 
     def on_disk(self, event: Event) -> None:
-        """Perhaps a snapshot is taken in; its configuration is told around it, before anything else is committed."""
+        """Record a snapshot install. Its configuration is traced before the replica's next commit."""
         if event.f.get("op") == INSTALL:
             self._pending[event.n, event.inc] = event
 
     def finish(self, trace: Trace) -> None:
-        """Which configuration was in force at a snapshot's index is known when everything is."""
+        """Check each installed snapshot against the configuration committed at its index."""
         self._in_force(trace)
         left = [(event, self._rosters.of(event)) for event in self._pending.values()]
         left = [(event, roster) for event, roster in left if roster is not None]
@@ -71,17 +68,17 @@ class ConfigurationKept(Rule):
             wanted, _ = self._committed[max(before)]
             self.verdict.checked += 1
             if roster is None or not _alike(roster, wanted):
-                has = "none" if roster is None else f"that of {roster.index}"
+                has = "none" if roster is None else f"configuration {roster.index}"
                 told = [wanted.told] if roster is None else [wanted.told, roster.told]
                 self.verdict.violated(
-                    f"{event.n} began with a snapshot of {index} and goes by {has}, where configuration {wanted.index} "
-                    "is in force",
+                    f"{event.n} installed snapshot {index} and uses {has}, but configuration {wanted.index} "
+                    "is in effect",
                     event,
                     *told,
                 )
 
     def _in_force(self, trace: Trace) -> None:
-        """Whoever has committed beyond a configuration goes by it, or by a later one."""
+        """Check that a replica that committed past a configuration uses that one or a later one."""
         indexes = sorted(self._committed)
         for event, roster in self._went_by:
             newest = indexes[bisect_right(indexes, event.number("index")) - 1]
@@ -89,8 +86,8 @@ class ConfigurationKept(Rule):
                 continue
             wanted, _ = self._committed[newest]
             self.verdict.violated(
-                f"{event.n} committed up to {event.number('index')} by the configuration of {roster.index}, and "
-                f"{wanted.told.n} by that of {newest}",
+                f"{event.n} committed up to {event.number('index')} under configuration {roster.index}, but "
+                f"{wanted.told.n} under configuration {newest}",
                 event,
                 roster.told,
                 wanted.told,
@@ -98,35 +95,35 @@ class ConfigurationKept(Rule):
 
 
 class VotersCaughtUp(Rule):
-    """Whoever votes after having learned holds the log up to where it was let in (dissertation §4.2.1).
+    """A learner is promoted only once its log reaches the entry that added it (dissertation §4.2.1).
 
-    Else a majority may count on a replica that has nothing to acknowledge with yet.
+    Otherwise a quorum could depend on a replica that cannot acknowledge new entries yet.
     """
 
-    name = "voters-caught-up"
+    name = "promoted-learner-caught-up"
     nothing = "no learner became a voter"
 
     def __init__(self) -> None:
         super().__init__()
         self._logs = HeldLogs()
         self._began: dict[tuple[str, str], Event] = {}
-        """(replica, store) → its present life."""
+        """The `store` event of the current incarnation, by (replica, store)."""
         self._learns: dict[tuple[str, str], Roster] = {}
         self._votes: dict[tuple[str, str], int] = {}
-        """Since which configuration, as others tell late what it was before."""
+        """The latest configuration index that lists each voter. Lagging replicas trace older ones later."""
         self._short: list[tuple[Roster, Roster, str, int]] = []
 
     def on_store(self, event: Event) -> None:
-        """A life begins."""
+        """Record the start of an incarnation."""
         self._logs.store(event)
         self._began[event.n, event.text("id")] = event
 
     def on_append(self, event: Event) -> None:
-        """A log grows, or its end is replaced."""
+        """Track the replica's durable log."""
         self._logs.append(event)
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration: who learns by it, and who has learned."""
+        """Track learners, and check the log of each one that is promoted."""
         if (roster := roster_of(event)) is None:
             return
         for learner in _holders(roster.learners):
@@ -142,9 +139,9 @@ class VotersCaughtUp(Rule):
                 self._short.append((invited, roster, voter[0], held))
 
     def finish(self, trace: Trace) -> None:
-        """Of a replica whose trace has gaps nobody knows what it held."""
+        """Report the violations, unless the replica's trace has gaps."""
         for invited, roster, voter, held in self._short:
-            text = f"{voter} learns since {invited.index}, and votes with a log up to {held}"
+            text = f"{voter} became a learner at {invited.index} and was promoted with a log only up to {held}"
             if any(facts.gap for facts in trace.lives_of(voter)):
                 self.verdict.retract(f"{text}; its trace has gaps")
             else:
@@ -152,7 +149,7 @@ class VotersCaughtUp(Rule):
 
 
 def _holders(stores: Stores) -> list[tuple[str, str]]:
-    """(replica, store) of each, as far as the trace tells it well."""
+    """Return the well-formed (replica, store) pairs."""
     return [(replica, store) for replica, store in stores.items() if isinstance(store, str)]
 
 

@@ -1,9 +1,7 @@
-"""Elections: one leader a term, one durable vote a store and term, won by a majority of those who vote.
+"""Checkers for Raft elections and leaders: votes, terms, pre-vote, leadership transfer and the leader's log.
 
-Owns: what may never happen between leaders and voters (Raft §5.2, §5.4, Figure 3).  Must not know: the log.
-
-A vote belongs to a *store*, not to a replica's name: one whose disk was lost comes back under its id with another
-store, which knows nothing and does not vote until the configuration names it (DESIGN.md §3).
+A vote belongs to a store, not to a replica ID. A replica that loses its disk returns with a new store, which may not
+vote until the configuration lists it. Section numbers refer to the Raft paper unless they say "dissertation".
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from chaos.trace.events import FLUSH_MS, Event, Life, Trace, is_row
 
 
 class ElectionSafety(Rule):
-    """At most one leader in a term; a life that ended never leads the same term again."""
+    """Election Safety: a term has at most one leader, and a restarted replica never leads the same term again."""
 
     name = "election-safety"
     nothing = "no leader in the trace"
@@ -25,7 +23,7 @@ class ElectionSafety(Rule):
         self._followed: dict[int, list[Event]] = {}
 
     def on_role(self, event: Event) -> None:
-        """Somebody leads, or says whom it follows."""
+        """Check a new leader, or the leader that a follower reports."""
         term = event.number("term")
         if event.f.get("role") == "leader":
             self._leads(term, event)
@@ -39,7 +37,7 @@ class ElectionSafety(Rule):
             for follower in self._followed.get(term, ()):
                 self._compare(first, follower)
         elif (first.n, first.inc) != (event.n, event.inc):
-            whom = f"{first.n} and {event.n}" if first.n != event.n else f"two lives of {event.n}"
+            whom = f"{first.n} and {event.n}" if first.n != event.n else f"two incarnations of {event.n}"
             self.verdict.violated(f"term {term} has two leaders: {whom}", first, event)
 
     def _follows(self, term: int, event: Event) -> None:
@@ -59,7 +57,7 @@ class ElectionSafety(Rule):
 
 
 class VoteOnce(Rule):
-    """A store votes for one candidate a term, also across restarts (§5.2: votes are durable)."""
+    """A store votes for at most one candidate per term, even across restarts (§5.2)."""
 
     name = "vote-once"
     nothing = "no vote in the trace"
@@ -70,11 +68,11 @@ class VoteOnce(Rule):
         self._votes: dict[tuple[tuple[str, str], int], Event] = {}
 
     def on_store(self, event: Event) -> None:
-        """Which store votes from now on."""
+        """Track the store of each incarnation."""
         self._rosters.store(event)
 
     def on_vote(self, event: Event) -> None:
-        """A vote is durable."""
+        """Compare the vote with the store's first vote in this term."""
         self.verdict.checked += 1
         key = (self._rosters.holder(event), event.number("term"))
         first = self._votes.setdefault(key, event)
@@ -88,22 +86,22 @@ class VoteOnce(Rule):
 
 
 class VotesUpToDate(Rule):
-    """Nobody votes for a log that ends before its own (§5.4.1): a committed entry might be missing there."""
+    """A replica never votes for a candidate whose log is less up to date than its own (§5.4.1)."""
 
     name = "votes-up-to-date"
-    nothing = "no vote for somebody else whose log is told"
+    nothing = "no vote for another replica with a known log"
 
     def __init__(self) -> None:
         super().__init__()
         self._own: dict[tuple[int, str], Event] = {}
-        """By term and candidate: its vote for itself, which tells its log."""
+        """Each candidate's vote for itself, which records the end of its log. Keyed by (term, candidate)."""
         self._others: dict[tuple[int, str], list[Event]] = {}
-        """Votes for candidates whose own is not known yet."""
+        """Votes seen before the candidate's own vote."""
 
     def on_vote(self, event: Event) -> None:
-        """A vote is durable."""
+        """Compare the voter's log with the candidate's."""
         if not is_row(event.f.get("log"), (int, int)):
-            return  # of an older program
+            return  # traced by an older version
         key = event.number("term"), event.text("candidate")
         if event.n == key[1]:
             self._own[key] = event
@@ -119,17 +117,17 @@ class VotesUpToDate(Rule):
         if vote.f["log"] > own.f["log"]:
             ends, needed = (f"{index} of term {term}" for term, index in (own.f["log"], vote.f["log"]))
             self.verdict.violated(
-                f"{vote.n}, whose log ended at {needed}, voted in term {vote.number('term')} for {own.n} with {ends}",
+                f"{vote.n}, whose log ended at {needed}, voted in term {vote.number('term')} for {own.n} at {ends}",
                 own,
                 vote,
             )
 
 
 class VotesKept(Rule):
-    """A store finds at every start the newest term and vote that it ever told (Figure 2, persistent state)."""
+    """After a restart, a store still has its latest term and vote (Figure 2, persistent state)."""
 
-    name = "votes-kept"
-    nothing = "no store that had voted was opened again"
+    name = "vote-durability"
+    nothing = "no replica restarted after voting"
 
     def __init__(self) -> None:
         super().__init__()
@@ -137,14 +135,14 @@ class VotesKept(Rule):
         self._newest: dict[tuple[str, str], Event] = {}
 
     def on_vote(self, event: Event) -> None:
-        """A vote is durable."""
+        """Record the store's latest vote."""
         holder = self._rosters.holder(event)
         known = self._newest.get(holder)
         if known is None or event.number("term") > known.number("term"):
             self._newest[holder] = event
 
     def on_store(self, event: Event) -> None:
-        """A life begins with what its store holds."""
+        """Compare the recovered term and vote with the latest traced vote."""
         self._rosters.store(event)
         voted = self._newest.get(self._rosters.holder(event))
         if voted is None:
@@ -154,18 +152,18 @@ class VotesKept(Rule):
         same = kept > term or (kept == term and event.f.get("candidate") == voted.f.get("candidate"))
         if not same:
             self.verdict.violated(
-                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, and came back with term {kept} "
-                f"and its vote for {event.f.get('candidate')}",
+                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, but restarted with term {kept} "
+                f"and a vote for {event.f.get('candidate')}",
                 voted,
                 event,
             )
 
 
 class VotersVote(Rule):
-    """Nobody votes but a store that its own configuration names as a voter; an empty one never does (DESIGN.md §3)."""
+    """A store votes only if its own configuration lists it as a voter. An empty store never votes."""
 
-    name = "voters-vote"
-    nothing = "no vote of a store whose configuration is told"
+    name = "only-voters-vote"
+    nothing = "no vote by a store with a known configuration"
 
     def __init__(self) -> None:
         super().__init__()
@@ -173,15 +171,15 @@ class VotersVote(Rule):
         self._told = False
 
     def on_store(self, event: Event) -> None:
-        """Which store a life runs on."""
+        """Track the store of each incarnation."""
         self._rosters.store(event)
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Track configuration changes."""
         self._told = self._rosters.note(event) is not None or self._told
 
     def on_vote(self, event: Event) -> None:
-        """Somebody voted."""
+        """Check that the store is a voter."""
         node, store = self._rosters.holder(event)
         if not store or not self._told:
             return
@@ -196,9 +194,9 @@ class VotersVote(Rule):
 
 
 class TermsRise(Rule):
-    """A life's term never falls, and no life begins below a term its store voted in (votes are durable)."""
+    """An incarnation's term never decreases, and never starts below a term in which its store voted."""
 
-    name = "terms-rise"
+    name = "term-monotonic"
     nothing = "no replica changed its role twice"
 
     def __init__(self) -> None:
@@ -208,11 +206,11 @@ class TermsRise(Rule):
         self._voted: dict[tuple[str, str], Event] = {}
 
     def on_store(self, event: Event) -> None:
-        """Which store a life runs on."""
+        """Track the store of each incarnation."""
         self._rosters.store(event)
 
     def on_role(self, event: Event) -> None:
-        """A role in a term."""
+        """Compare the term with the previous role change and vote."""
         self._take(event, self._last.get((event.n, event.inc)))
         self._last[event.n, event.inc] = event
 
@@ -236,28 +234,28 @@ class TermsRise(Rule):
 
 
 class ElectedByQuorum(Rule):
-    """Who leads a term has the durable votes of a majority in it, told before it leads (§5.2)."""
+    """A leader has durable votes from a majority before it starts its term (§5.2)."""
 
     name = "elected-by-quorum"
-    nothing = "no leader whose configuration is told"
+    nothing = "no leader with a known configuration"
 
     def __init__(self) -> None:
         super().__init__()
         self._rosters = Rosters()
         self._votes: dict[tuple[int, str], dict[str, Event]] = {}
         self._short: list[tuple[Event, set[str], list[str]]] = []
-        """(leader, who had voted for it by then, the electorate) where that was no majority."""
+        """(leader, votes received, all voters) for each election that had no majority."""
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Track configuration changes."""
         self._rosters.note(event)
 
     def on_vote(self, event: Event) -> None:
-        """A vote is durable."""
+        """Record a durable vote."""
         self._votes.setdefault((event.number("term"), event.text("candidate")), {}).setdefault(event.n, event)
 
     def on_role(self, event: Event) -> None:
-        """Perhaps a leader."""
+        """Count the votes of a new leader."""
         roster = self._rosters.of(event)
         if event.f.get("role") != "leader" or roster is None:
             return
@@ -267,15 +265,15 @@ class ElectedByQuorum(Rule):
             self._short.append((event, set(given), roster.electorate))
 
     def finish(self, trace: Trace) -> None:
-        """Without the others' whole traces their votes may have been told and lost, or told by another clock."""
+        """Report the violations, unless the missing votes could be in incomplete traces."""
         for leader, given, electorate in self._short:
             term = leader.number("term")
             votes = self._votes.get((term, leader.n), {})
             late = [v for v in electorate if v in votes and v not in given and votes[v].ms <= leader.ms + FLUSH_MS]
             late = [v for v in late if not trace.is_whole(v)]
             blind = [v for v in electorate if v not in votes and trace.may_be_missing(v, leader.hlc)]
-            text = f"{leader.n} leads term {term} with the durable votes of {', '.join(sorted(given)) or 'nobody'}"
+            text = f"{leader.n} leads term {term} with the durable votes of {', '.join(sorted(given)) or 'no replica'}"
             if 2 * len(given | set(late) | set(blind)) > len(electorate):
-                self.verdict.retract(f"{text}; the traces of {', '.join(late + blind)} may miss theirs")
+                self.verdict.retract(f"{text}; the traces of {', '.join(late + blind)} may be incomplete")
             else:
                 self.verdict.violated(f"{text}, of {len(electorate)} voters", leader, *votes.values())

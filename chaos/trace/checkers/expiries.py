@@ -1,8 +1,3 @@
-"""A node's lease outlives its sandboxer: the next one goes on under it.
-
-Owns: which lease runs out, against those that the node had been given.  Must not know: where a lease is kept.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
@@ -11,24 +6,27 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import beyond_promise
 
 TAKEN_S = 1.0
-"""So long after its agent told of it a sandboxer has taken a renewal in, and kept it, or died meanwhile."""
+"""Time within which a sandboxer has either persisted a renewal or died."""
 
 
 class LeaseKept(Rule):
-    """No lease runs out that was renewed since, but for the last renewals, which may have died with a sandboxer."""
+    """A renewal survives a sandboxer restart: a lease never expires at a deadline that was already extended.
 
-    name = "lease-kept"
-    nothing = "no lease ran out"
+    The most recent renewals are exempt, because they may have been lost with the sandboxer.
+    """
+
+    name = "lease-survives-restart"
+    nothing = "no lease expired"
 
     def __init__(self) -> None:
         super().__init__()
         self._given: dict[str, Event] = {}
-        """By node: the last that was told long enough before the next one."""
+        """By node, the latest renewal that is old enough to have been persisted."""
         self._last: dict[str, Event] = {}
         self._early: list[tuple[Event, Event]] = []
 
     def on_lease(self, event: Event) -> None:
-        """A lease is given, or one runs out."""
+        """Record a renewal or check an expiry."""
         last = self._last.get(event.n)
         if last is not None and last.t < event.t - TAKEN_S:
             self._given[event.n] = last
@@ -43,12 +41,12 @@ class LeaseKept(Rule):
             self._last[event.n] = event
 
     def finish(self, trace: Trace) -> None:
-        """After a pause a sandboxer may notice the end of its lease before it reads that it was renewed."""
+        """Report the violations, except after a pause, when a sandboxer may see the expiry before the renewal."""
         for given, expired in self._early:
             if beyond_promise(trace, [expired.n], given.t, expired.t) is not None:
-                self.verdict.retract(f"{expired.n} stood still, or its clock ran out of bounds")
+                self.verdict.retract(f"{expired.n} was paused, or its clock drifted out of bounds")
             else:
-                self.verdict.violated(f"{expired.n} let a lease run out that had been renewed before", given, expired)
+                self.verdict.violated(f"{expired.n} expired a lease that had already been renewed", given, expired)
 
 
 def _ahead_ms(given: Event, expired: Event) -> float:

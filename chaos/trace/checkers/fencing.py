@@ -1,9 +1,3 @@
-"""No start under an old token, and none without a lease.
-
-Owns: what a node's own words must not show about what it starts.  Must not know: how leases are kept, or what the
-kernel saw.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
@@ -11,15 +5,14 @@ from chaos.trace.checkers.runs import is_given
 from chaos.trace.events import Event
 
 KERNEL = ("began", "ended", "emptied", "harmed")
-"""What a simulated kernel says, not the node."""
+"""Actions of `run` events that come from the simulated kernel rather than the node."""
 
 
 class Fencing(Rule):
-    """On a node tokens of an allocation only rise, and without a lease nothing that needs one starts.
+    """On a node, an allocation's fencing tokens only increase, and no attempt that needs a lease starts without one.
 
-    A node whose directory is another one remembers nothing of what the one before it started: its tokens begin anew.
-    What was let through just before the deadline or its stop, and is being ended already, may tell its start a moment
-    later: a sandboxer tells that it stops only what it has spawned.
+    A node with a new data directory has forgotten its tokens. An attempt that was admitted just before a deadline or a
+    stop, and is already being terminated, may trace its start slightly later.
     """
 
     name = "fencing"
@@ -34,7 +27,7 @@ class Fencing(Rule):
         self._installed: dict[str, tuple[int, object]] = {}
 
     def on_lease(self, event: Event) -> None:
-        """A lease is given, or one runs out: perhaps an older one, by a sandboxer that was late."""
+        """Track whether the node's lease has expired. Ignore a late expiry of an older lease."""
         if event.f.get("do") == "expire":
             given = self._given.get(event.n)
             if given is None or given.number("deadline_ns") <= event.number("deadline_ns"):
@@ -44,7 +37,7 @@ class Fencing(Rule):
             self._expired.pop(event.n, None)
 
     def on_node(self, event: Event) -> None:
-        """Forget the tokens of a node that registers from another directory; replicas tell it more than once."""
+        """Forget the tokens of a node that registers with a new data directory. Every replica traces this event."""
         node, index, installation = event.text("node"), event.number("index"), event.f.get("installation")
         known = self._installed.get(node, (0, installation))
         if event.f.get("do") != "register" or installation is None or index <= known[0]:
@@ -55,7 +48,7 @@ class Fencing(Rule):
                 del self._highest[key]
 
     def on_run(self, event: Event) -> None:
-        """Something starts, or ends."""
+        """Check the token and the lease when an attempt starts."""
         do = event.f.get("do")
         if do in KERNEL:
             return
@@ -84,9 +77,9 @@ class Fencing(Rule):
         expired = self._expired.get(event.n)
         through = (*key, event.number("epoch")) in self._let_through
         if expired is not None and event.f.get("on_disconnect") == "stop" and not through:
-            self.verdict.violated(f"{event.n} started {key[1]}, whose lease had run out", expired, event)
+            self.verdict.violated(f"{event.n} started {key[1]}, whose lease had expired", expired, event)
 
 
 def _ends(before: Event, start: Event) -> bool:
-    """Whether the event before says that the very attempt is being ended."""
+    """Return whether the earlier event shows that this same attempt is already being terminated."""
     return before.number("epoch") == start.number("epoch") and before.f.get("do") in ("stop", "fenced")

@@ -1,9 +1,3 @@
-"""Gangs: whatever is placed of one for the first time comes with all the others.
-
-Owns: counting what of each gang has ever been placed, by what each replica applied.
-Must not know: how nodes are chosen.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
@@ -12,18 +6,18 @@ from chaos.trace.events import Event, Trace
 
 
 def gangs_whole(trace: Trace) -> Finding:
-    """No committed plan leaves a gang half placed.
+    """Check that no committed plan leaves a gang partly placed.
 
-    A member that ended may come back alone.  Members stopped by a requeue must come back together, except those
-    whose node was lost meanwhile.
+    A member that exited may be replaced alone. Members stopped by a requeue must return together, except those whose
+    node was lost in the meantime.
     """
-    verdict = Verdict("gangs-whole")
+    verdict = Verdict("gang-atomicity")
     for life, events in longest_views(trace, "job", "place", "preempt", "node"):
         wanted: dict[str, Event] = {}
         placed: dict[str, set[str]] = {}
         bound: dict[str, Event] = {}
         fresh: dict[str, Event] = {}
-        """Gangs of which something was placed at the index that is read."""
+        """Gangs with a placement at the current index."""
         for event in events:
             if fresh and event.number("index") > next(iter(fresh.values())).number("index"):
                 for job, last in fresh.items():

@@ -1,7 +1,6 @@
-"""What sandboxers told and did, against what the machines' kernels saw.
+"""Checkers for how agents stop workloads and report on them: signals, deadlines, exit statuses and report order.
 
-Owns: exits told when nothing runs any more, signals that reach workloads alone.
-Must not know: how processes are supervised; a trace without a kernel's own words is not judged.
+Most of them compare the sandboxer's events with those of the simulated kernel, so they only apply to simulated runs.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ def _attempt(event: Event) -> Attempt:
 
 
 class ExitsComeLast(Rule):
-    """An exit, which frees capacity, is told only after the last process of the attempt went."""
+    """An exit, which frees capacity, is reported only after the attempt's last process is gone."""
 
-    name = "exits-come-last"
-    nothing = "no kernel told of a process"
+    name = "exit-after-last-process"
+    nothing = "no kernel process events in the trace"
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +30,7 @@ class ExitsComeLast(Rule):
         self._early: dict[Attempt, tuple[Event, Event]] = {}
 
     def on_run(self, event: Event) -> None:
-        """A process came or went, or an exit is told."""
+        """Track the attempt's processes and check each reported exit."""
         do, attempt = event.f.get("do"), _attempt(event)
         if do == "began":
             self._running[attempt] = event
@@ -46,23 +45,23 @@ class ExitsComeLast(Rule):
                 self._early[attempt] = (self._running[attempt], event)
 
     def finish(self, trace: Trace) -> None:
-        """Those whose last process did not go at that very moment."""
+        """Report the exits that were traced while a process was still running."""
         for (node, allocation, _), (began, told) in self._early.items():
-            self.verdict.violated(f"{node} tells that {allocation} has exited while it runs", began, told)
+            self.verdict.violated(f"{node} reported the exit of {allocation} while it was running", began, told)
 
 
 class HarmsNobody(Rule):
-    """Nobody signals a process that is no workload's: a number names a process only with its start time."""
+    """A sandboxer signals only workload processes, even when a PID is reused."""
 
-    name = "harms-nobody"
-    nothing = "no kernel told of a signal"
+    name = "no-stray-signals"
+    nothing = "no kernel signal events in the trace"
 
     def on_run(self, event: Event) -> None:
-        """A process ended, or was signalled for another one."""
+        """Count process exits and report stray signals."""
         if event.f.get("do") == "ended":
             self.verdict.checked += 1
         elif event.f.get("do") == "harmed":
             self.verdict.violated(
-                f"{event.n} sent signal {event.number('signal')} to process {event.number('pid')}, no workload's",
+                f"{event.n} sent signal {event.number('signal')} to non-workload process {event.number('pid')}",
                 event,
             )

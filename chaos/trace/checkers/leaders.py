@@ -1,9 +1,3 @@
-"""What a leader's log promises, and what a candidate owes to whoever leads.
-
-Owns: Leader Append-Only and Leader Completeness (Raft §5.3, §5.4), and that nobody begins a term that no majority
-wants (pre-vote and stickiness; dissertation §9.6, §4.2.3).  Must not know: votes, or what entries mean.
-"""
-
 from __future__ import annotations
 
 from collections import deque
@@ -15,7 +9,7 @@ from chaos.trace.events import Event, Life, Trace
 
 
 class LeaderAppendOnly(Rule):
-    """A leader adds to its log and never overwrites or removes an entry of it (§5.3)."""
+    """Leader Append-Only: a leader never overwrites or deletes entries in its log (§5.3)."""
 
     name = "leader-append-only"
     nothing = "no leader appended twice"
@@ -26,7 +20,7 @@ class LeaderAppendOnly(Rule):
         self._last: dict[Life, Event] = {}
 
     def on_role(self, event: Event) -> None:
-        """A leader's time begins or ends."""
+        """Track which incarnations are leaders."""
         life = (event.n, event.inc)
         self._last.pop(life, None)
         if event.f.get("role") == "leader":
@@ -35,7 +29,7 @@ class LeaderAppendOnly(Rule):
             self._leads.pop(life, None)
 
     def on_append(self, event: Event) -> None:
-        """Entries are durable.  The first ones of a leader's time may still be what it took as a follower."""
+        """Check that the append extends the log. The first one may still hold entries received as a follower."""
         life = (event.n, event.inc)
         if life not in self._leads:
             return
@@ -55,27 +49,27 @@ class LeaderAppendOnly(Rule):
 
 
 class LeaderCompleteness(Rule):
-    """What was committed in a term is in the log of every leader of a later term (§5.4.3)."""
+    """Leader Completeness: a committed entry is in the log of every leader of a later term (§5.4.3)."""
 
     name = "leader-completeness"
-    nothing = "nobody was elected after a commit"
+    nothing = "no leader was elected after a commit"
 
     def __init__(self) -> None:
         super().__init__()
         self._logs = HeldLogs()
         self._chain: dict[int, tuple[str, Event]] = {}
         self._highest: dict[int, Event] = {}
-        """Term → its commit with the highest index."""
+        """The highest commit of each term."""
         self._elected: dict[Life, tuple[Event, Event]] = {}
-        """Life → (its election, the highest commit of the terms before), not compared yet."""
+        """Leaders not yet checked: (election, highest commit of the earlier terms)."""
         self._compared: set[tuple[str, int]] = set()
 
     def on_store(self, event: Event) -> None:
-        """A life begins, perhaps on an empty disk."""
+        """Record the start of an incarnation, possibly with an empty disk."""
         self._logs.store(event)
 
     def on_commit(self, event: Event) -> None:
-        """Something is committed."""
+        """Record the committed prefix hashes."""
         for index, ph in event.marks:
             self._chain.setdefault(index, (ph, event))
         term = event.number("term")
@@ -84,7 +78,7 @@ class LeaderCompleteness(Rule):
             self._highest[term] = event
 
     def on_role(self, event: Event) -> None:
-        """Somebody is elected: its log counts as it is told next, for it may still be on its way to the disk."""
+        """Record an election. The log is checked at the leader's next event, as writes may still be in flight."""
         life = (event.n, event.inc)
         self._compare(life)
         if event.f.get("role") != "leader":
@@ -94,19 +88,19 @@ class LeaderCompleteness(Rule):
             self._elected[life] = (event, max(before, key=lambda commit: commit.number("index")))
 
     def on_append(self, event: Event) -> None:
-        """A log grows, or its end is replaced."""
+        """Track the durable log, and check it if the replica was just elected."""
         self._logs.append(event)
         if self._elected:
             self._compare((event.n, event.inc))
 
     def finish(self, trace: Trace) -> None:
-        """Those who told nothing more after their election."""
+        """Check the leaders that traced nothing after their election."""
         for life in list(self._elected):
             leader, commit = self._elected[life]
             if self._logs.last(leader) >= commit.number("index") or not trace.may_be_missing(leader.n, leader.hlc):
                 self._compare(life)
             else:
-                self.verdict.unknown(f"the log with which {leader.n} was elected is not told")
+                self.verdict.unknown(f"the log with which {leader.n} was elected is not in the trace")
 
     def _compare(self, life: Life) -> None:
         if life not in self._elected:
@@ -116,24 +110,24 @@ class LeaderCompleteness(Rule):
         self.verdict.checked += 1
         text = f"{leader.n} was elected in term {leader.number('term')}"
         if last < index:
-            self.verdict.violated(f"{text} with a log up to {last}, and {index} was committed", commit, leader)
+            self.verdict.violated(f"{text} with a log up to {last}, but {index} was committed", commit, leader)
             return
         for at, ph in self._logs.down_from(leader, index):
             known = self._chain.get(at)
             if known is not None:
                 if known[0] != ph:
-                    self.verdict.violated(f"{text} with another entry than the committed {at}", known[1], leader)
+                    self.verdict.violated(f"{text} with a different entry at committed index {at}", known[1], leader)
                 return
 
 
 class PreVoteQuorum(Rule):
-    """A term begins only when a majority would vote for its candidate, or a leader hands over (§9.6, §3.10).
+    """A candidate starts a term only after winning a pre-vote, or by leadership transfer (dissertation §9.6, §3.10).
 
-    So nobody who returns deposes a leader that its majority hears.  Sections are of the dissertation.
+    A replica that rejoins therefore cannot depose a leader that still has a majority.
     """
 
     name = "no-healthy-leader-deposed"
-    nothing = "nobody stood for election"
+    nothing = "no replica became a candidate"
     types = {"recv": ("vote-reply", "timeout-now")}  # noqa: RUF012
 
     def __init__(self) -> None:
@@ -145,11 +139,11 @@ class PreVoteQuorum(Rule):
         self._numbered = False
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Track configuration changes."""
         self._rosters.note(event)
 
     def on_recv(self, event: Event) -> None:
-        """A granted trial vote, or a leader's word to stand in for it."""
+        """Record a granted pre-vote or a TimeoutNow message."""
         kind = event.f.get("type")
         if kind == "vote-reply":
             if event.f.get("pre") is True and event.f.get("granted") is True:
@@ -159,7 +153,7 @@ class PreVoteQuorum(Rule):
             self._handed[event.n, event.inc] = event
 
     def on_role(self, event: Event) -> None:
-        """Perhaps a candidate."""
+        """Check that a new candidate won its pre-vote."""
         roster = self._rosters.of(event)
         if event.f.get("role") != "candidate" or roster is None:
             return
@@ -169,10 +163,10 @@ class PreVoteQuorum(Rule):
             return
         willing = {event.n, *self._granted.get((life, term), ())}
         if not any(each.majority_of(willing) for each in self._rosters.recent(event)):
-            self._short.append((event, f"{event.n} began term {term}, wanted by {', '.join(sorted(willing))} alone"))
+            self._short.append((event, f"{event.n} began term {term} with pre-votes from {', '.join(sorted(willing))}"))
 
     def finish(self, trace: Trace) -> None:
-        """Without the candidate's whole trace the answers may have come and be missing."""
+        """Report the violations, unless the candidate's trace has gaps."""
         for candidate, text in self._short:
             if trace.lives[candidate.n, candidate.inc].gap:
                 self.verdict.retract(f"{text}; its trace has gaps")
@@ -181,44 +175,44 @@ class PreVoteQuorum(Rule):
 
 
 class SuccessorComplete(Rule):
-    """Leadership is handed over only to who holds all that the leader holds (dissertation §3.10).
+    """Leadership is transferred only to a replica that has the leader's whole log (dissertation §3.10).
 
-    Another one could not be elected, and would depose the leader all the same.
+    Any other replica would depose the leader and could then lose the election.
     """
 
-    name = "successor-has-the-log"
-    nothing = "nobody handed over"
+    name = "transfer-target-caught-up"
+    nothing = "no leadership transfer in the trace"
     types = {"send": ("timeout-now",)}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
         self._logs = HeldLogs()
         self._now: dict[str, Event] = {}
-        """Replica → the store event of its present life."""
+        """The `store` event of each replica's current incarnation."""
         self._short: list[tuple[Event, Event, str]] = []
 
     def on_store(self, event: Event) -> None:
-        """A life begins."""
+        """Record the start of an incarnation."""
         self._logs.store(event)
         self._now[event.n] = event
 
     def on_append(self, event: Event) -> None:
-        """A log grows, or its end is replaced."""
+        """Track the replica's durable log."""
         self._logs.append(event)
 
     def on_send(self, event: Event) -> None:
-        """Somebody is told to take over."""
+        """Compare the two logs when the leader sends TimeoutNow."""
         successor = self._now.get(event.text("to"))
         if successor is None:
             return
         self.verdict.checked += 1
         held, wanted = self._logs.last(successor), self._logs.last(event)
         if held < wanted:
-            text = f"{event.n} has the log up to {wanted} and handed over to {successor.n}, which has it up to {held}"
+            text = f"{event.n} (last index {wanted}) transferred leadership to {successor.n} (last index {held})"
             self._short.append((event, successor, text))
 
     def finish(self, trace: Trace) -> None:
-        """Of a life whose trace has gaps nobody knows what it held."""
+        """Report the violations, unless the target's trace has gaps."""
         for event, successor, text in self._short:
             if trace.lives[successor.n, successor.inc].gap:
                 self.verdict.retract(f"{text}; its trace has gaps")
@@ -227,13 +221,13 @@ class SuccessorComplete(Rule):
 
 
 class SuccessorSupported(Rule):
-    """Loyalty to a leader does not keep voters from whom it has chosen (dissertation §4.2.3).
+    """Voters do not reject a transfer target because of leader stickiness (dissertation §4.2.3).
 
-    So a hand-over costs no time.  A loyal voter stays in its leader's term, and says so in its refusal.
+    Such a rejection is recognised by its term: a sticky voter stays in the old leader's term.
     """
 
-    name = "successor-has-the-votes"
-    nothing = "nobody stood for a leader that handed over"
+    name = "transfer-overrides-stickiness"
+    nothing = "no transfer target became a candidate"
     types = {"recv": ("timeout-now", "vote-reply")}  # noqa: RUF012
 
     def __init__(self) -> None:
@@ -242,7 +236,7 @@ class SuccessorSupported(Rule):
         self._stands: dict[Life, Event] = {}
 
     def on_recv(self, event: Event) -> None:
-        """A leader chooses its successor, or a voter answers that."""
+        """Record a TimeoutNow message, or check a vote response to the target."""
         life = (event.n, event.inc)
         if event.f.get("type") == "timeout-now":
             self._chosen[life] = event
@@ -250,11 +244,11 @@ class SuccessorSupported(Rule):
         stands = self._stands.get(life)
         refused = event.f.get("granted") is event.f.get("pre") is False
         if stands is not None and refused and event.number("term") == stands.number("term") - 1:
-            text = f"{event.text('fr')} refused {event.n}, which its leader had chosen for term {stands.number('term')}"
+            text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {stands.number('term')}"
             self.verdict.violated(text, stands, event)
 
     def on_role(self, event: Event) -> None:
-        """Whoever was chosen stands."""
+        """Record that a transfer target started its campaign."""
         life = (event.n, event.inc)
         self._stands.pop(life, None)
         chosen = self._chosen.pop(life, None)
@@ -264,19 +258,19 @@ class SuccessorSupported(Rule):
 
 
 class StickyVoters(Rule):
-    """Who heard a leader within the shortest election timeout helps nobody to depose it (dissertation §4.2.3).
+    """A follower that heard from its leader within the election timeout grants no pre-vote (dissertation §4.2.3).
 
-    An answer may have waited for the disk, and so be older than what was heard meanwhile: one of a term that the voter
-    is in already is, and while a slow write was under way nothing can be said.
+    A response may wait for a disk write, and so predate a heartbeat received in the meantime. Responses for a term that
+    the voter has already reached, or sent after a slow write, are therefore not checked.
     """
 
-    name = "sticky-voters"
-    nothing = "nobody who tells its election timeout would have voted for another"
+    name = "leader-stickiness"
+    nothing = "no replica with a known election timeout granted a pre-vote"
     types = {"recv": ("append",), "send": ("vote-reply",)}  # noqa: RUF012
     MARGIN = 0.5
-    """Of the timeout: the replica's clock may run fast."""
+    """Fraction of the timeout that is checked, because the replica's clock may run fast."""
     TAKEN_S = 0.02
-    """A message is told when it comes in; this much later it was certainly taken."""
+    """Maximum delay between tracing a received message and processing it."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -287,25 +281,25 @@ class StickyVoters(Rule):
         self._helped: list[tuple[Event, Event]] = []
 
     def on_disk(self, event: Event) -> None:
-        """A write was slow, and is over."""
+        """Record the time span of a slow write."""
         if event.f.get("op") == "append":
             span = (event.t - event.number("us") / 1e6, event.t)
             self._slow.setdefault((event.n, event.inc), []).append(span)
 
     def on_store(self, event: Event) -> None:
-        """A life begins, and says how patient it is."""
+        """Record the incarnation's election timeout."""
         self._timeout_s[event.n, event.inc] = event.number("election_ms") / 1000
 
     def on_role(self, event: Event) -> None:
-        """Whom it follows from now on."""
+        """Track the replica's term and leader."""
         self._role[event.n, event.inc] = event
 
     def on_recv(self, event: Event) -> None:
-        """A leader is heard."""
+        """Record an Append from a leader."""
         self._heard.setdefault((event.n, event.inc), deque(maxlen=16)).append(event)
 
     def on_send(self, event: Event) -> None:
-        """Perhaps a trial vote is granted; a granted vote looks the same, but its term is the candidate's already."""
+        """Check a granted pre-vote against the most recent Appends."""
         if not (event.f.get("granted") is event.f.get("pre") is True):
             return
         life = (event.n, event.inc)
@@ -323,15 +317,15 @@ class StickyVoters(Rule):
                 return
 
     def finish(self, trace: Trace) -> None:
-        """What waited for a slow write is told when that is over."""
+        """Report the violations, unless the response was delayed by a slow write."""
         for heard, event in self._helped:
             slow = self._slow.get((event.n, event.inc), ())
             if any(start_s <= heard.t <= end_s for start_s, end_s in slow):
-                self.verdict.retract(f"{event.n} answered {event.text('to')} when a slow write was over")
+                self.verdict.retract(f"{event.n} responded to {event.text('to')} after a slow write")
                 continue
             self.verdict.violated(
-                f"{event.n} would vote for {event.text('to')} in term {event.number('term')}, "
-                f"{1000 * (event.t - heard.t):.0f} ms after it heard {heard.text('fr')}, whom it follows",
+                f"{event.n} granted a pre-vote to {event.text('to')} for term {event.number('term')}, "
+                f"{1000 * (event.t - heard.t):.0f} ms after it heard from its leader {heard.text('fr')}",
                 heard,
                 event,
             )

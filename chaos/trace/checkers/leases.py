@@ -1,9 +1,7 @@
-"""Leases: confirmed by a majority, counted from the send, and never given up too early.
+"""Checkers for node leases: renewal, expiry, fencing, and when a leader may declare a node lost.
 
-Owns: the arithmetic of DESIGN.md §6 against what agents and leaders tell.  Must not know: how either keeps its table.
-
-Times are those of the trace (true in the simulator, one machine's clock elsewhere); the parties' own clocks
-may differ from them in rate.  What a machine with an unbounded clock, or one that stood still, tells proves nothing.
+Times are trace times: true time in the simulator, the host's clock otherwise. Lease guarantees assume bounded clock
+drift and no machine pauses, so a case that overlaps such a fault is reported as unknown.
 """
 
 from __future__ import annotations
@@ -16,26 +14,26 @@ from chaos.trace.events import Event, Life, Trace
 from chaos.trace.faults import afflictions, beyond_promise
 
 SLACK = 0.01
-"""Relative error of a clock within its bound, generously."""
+"""A generous bound on the relative error of a healthy clock."""
 TOLD_S = 0.005
-"""An event is told at most this long after what it tells, and in whole milliseconds."""
+"""Maximum delay between an action and its trace event, including rounding to milliseconds."""
 
 
 def renewals(event: Event) -> list[tuple[str, int]]:
-    """(node, number) of every renewal that a leader's round confirmed."""
+    """Return (node, renewal number) for every renewal in a confirmation event."""
     return [(node, number) for node, number in event.rows("nodes", str, int)]
 
 
 def received_s(confirm: Event) -> float:
-    """When the leader had received what it confirms."""
+    """Return the time at which the leader received the renewals that it confirms."""
     return confirm.t - confirm.number("waited_us") / 1e6
 
 
 def lease_by_quorum(trace: Trace) -> Finding:
-    """A lease is confirmed by a quorum round begun after its renewal came in: so not while a majority could not answer.
+    """Check that a renewal is confirmed only by a quorum round that started after the leader received it.
 
-    A majority of the leader's voters must, between receipt and confirmation, have been within reach and not yet in a
-    newer term: who is in one answers no round of an older.  A term that was not on disk yet ends with its process.
+    Between receipt and confirmation, a majority of voters must have been reachable and not in a newer term. A term that
+    was not yet persisted is forgotten on restart.
     """
     verdict = Verdict("lease-by-quorum")
     found = trace.derive(afflictions)
@@ -69,12 +67,12 @@ def lease_by_quorum(trace: Trace) -> Finding:
         if roster.majority_of(able & set(roster.electorate)):
             verdict.checked += 1
         elif beyond_promise(trace, [confirm.n], since_s - 1.0, confirm.t) is not None:
-            verdict.unknown(f"{confirm.n} tells by a clock out of bounds how long it waited")
+            verdict.unknown(f"{confirm.n} measured its wait with a clock that was out of bounds")
         else:
             verdict.checked += 1
             verdict.violated(
                 f"{confirm.n} confirmed leases in term {confirm.number('term')} while "
-                f"{', '.join(sorted(able))} alone could answer its round",
+                f"only {', '.join(sorted(able))} could respond",
                 confirm,
                 *witnesses,
             )
@@ -82,12 +80,12 @@ def lease_by_quorum(trace: Trace) -> Finding:
 
 
 class LeaseFromSend(Rule):
-    """A node counts its lease from the send of the renewal that was confirmed (DESIGN.md §6).
+    """A node measures its lease from the time it sent the renewal.
 
-    So it ends at most a lease after the leader received that.
+    The lease therefore ends at most one lease duration after the leader received the renewal.
     """
 
-    name = "lease-from-send"
+    name = "lease-starts-at-send"
     nothing = "no lease was granted"
 
     def __init__(self) -> None:
@@ -98,7 +96,7 @@ class LeaseFromSend(Rule):
         self._jumped: list[tuple[Event, Event]] = []
 
     def on_lease(self, event: Event) -> None:
-        """A leader confirms, a node counts."""
+        """Record a leader's confirmation, or check a node's new deadline."""
         if event.f.get("do") == "confirm":
             for key in renewals(event):
                 self._confirmed[key] = event
@@ -109,7 +107,7 @@ class LeaseFromSend(Rule):
         self.verdict.checked += 1
         lease_ms = event.number("lease_ms")
         if event.number("deadline_ns") > event.number("sent_ns") + lease_ms * 1_000_000:
-            self._doubtful.append(("counts its lease from later than it sent the renewal", event, None))
+            self._doubtful.append(("measures its lease from after it sent the renewal", event, None))
         before = self._counting.get((event.n, event.inc))
         if before is not None and abs(_ahead_s(event) - _ahead_s(before)) > SLACK * (event.t - before.t) + TOLD_S:
             self._jumped.append((before, event))
@@ -120,14 +118,14 @@ class LeaseFromSend(Rule):
         ends_s = event.t + event.number("left_ms") / 1000
         if ends_s > received_s(confirm) + lease_ms / 1000 * (1 + SLACK) + TOLD_S:
             self._doubtful.append(
-                (f"holds its lease past {confirm.n}'s receipt and the lease's length", event, confirm)
+                (f"holds its lease longer than one duration after {confirm.n} received the renewal", event, confirm)
             )
 
     def finish(self, trace: Trace) -> None:
-        """A clock out of bounds counts otherwise; an agent that was started again numbers its renewals from 1 again."""
+        """Report the violations, unless clock drift or an agent restart explains them."""
         for text, event, confirm in self._doubtful:
             if confirm is not None and confirm.hlc < trace.lives[event.n, event.inc].first_hlc:
-                continue  # a restarted agent counts its renewals anew, and not every round is told
+                continue  # a restarted agent reuses renewal numbers, and not every round is traced
             told = [event] if confirm is None else [confirm, event]
             beyond = beyond_promise(trace, {each.n for each in told}, told[0].t - 1.0, event.t)
             if confirm is not None and beyond is not None:
@@ -137,24 +135,24 @@ class LeaseFromSend(Rule):
         for before, event in self._jumped:
             if trace.is_whole(event.n) and beyond_promise(trace, {event.n}, before.t - 1.0, event.t) is None:
                 self.verdict.violated(
-                    f"{event.n} counts its lease on a clock that jumped by {_ahead_s(event) - _ahead_s(before):.3f} s",
+                    f"{event.n} times its lease on a clock that jumped by {_ahead_s(event) - _ahead_s(before):.3f} s",
                     before,
                     event,
                 )
 
 
 def _ahead_s(event: Event) -> float:
-    """By how much the clock that a node counts its lease on is ahead of the trace's time."""
+    """Return how far the node's lease clock is ahead of trace time."""
     return event.number("deadline_ns") / 1e9 - event.number("left_ms") / 1000 - event.t
 
 
 LET_THROUGH_S = 0.25
-"""From the last look at the lease to the program's first instruction: forking takes its time."""
+"""Time allowed between the last lease check and the start of the process."""
 
 
 def no_late_start(trace: Trace) -> Finding:
-    """A `stop` workload begins only while its node's lease lasts, as the node's agent counted it (§6)."""
-    verdict = Verdict("no-late-start")
+    """Check that an `on_disconnect: stop` workload starts only while its node's lease is valid."""
+    verdict = Verdict("no-start-after-lease-expiry")
     begin = "began" if any(event.f.get("do") == "began" for event in trace.kind("run")) else "start"
     needs = {
         (event.text("allocation"), event.number("epoch"))
@@ -176,22 +174,27 @@ def no_late_start(trace: Trace) -> Finding:
         if late_s <= LET_THROUGH_S:
             verdict.checked += 1
         elif beyond_promise(trace, [event.n], told.t - 1.0, event.t) is not None:
-            verdict.unknown(f"{event.n} stood still, or its clock ran out of bounds")
+            verdict.unknown(f"{event.n} was paused, or its clock drifted out of bounds")
         else:
             verdict.checked += 1
-            verdict.violated(f"{attempt[0]} began on {event.n} {1000 * late_s:.0f} ms after its lease", told, event)
-    return verdict.finding("nothing that needs a lease began on a node that tells every renewal")
+            verdict.violated(
+                f"{attempt[0]} started on {event.n} {1000 * late_s:.0f} ms after lease expiry", told, event
+            )
+    return verdict.finding("no workload that needs a lease started on a node that traces every renewal")
 
 
 class _Reign(Struct):
     elected: Event
     heard: dict[str, Event]
-    """Node → the confirmation of its last renewal."""
+    """By node, the confirmation of its latest renewal."""
 
 
 def no_early_loss(trace: Trace) -> Finding:
-    """A leader declares a node lost no earlier than its last renewal (or its own election) + lease + grace + δ."""
-    verdict = Verdict("no-early-loss")
+    """Check that a leader waits for lease + grace + fence margin before it declares a node lost.
+
+    The wait starts at the node's latest renewal or, if there was none, at the leader's election.
+    """
+    verdict = Verdict("no-early-node-loss")
     reigns: dict[Life, _Reign] = {}
     registered: dict[str, Event] = {}
     for event in trace.kind("role", "lease", "node"):
@@ -231,13 +234,13 @@ def _check_loss(verdict: Verdict, trace: Trace, reign: _Reign, lost: Event) -> N
     if beyond is not None:
         verdict.retract(f"{text}, under {beyond.kind}")
     else:
-        verdict.violated(f"{text}, and owes it {owed_s:.3f} s", witness, lost)
+        verdict.violated(f"{text}, but must wait {owed_s:.3f} s", witness, lost)
 
 
 class NoLeaseForTheLost(Rule):
-    """Between the decision to declare a node lost and its outcome the node's renewals are not confirmed (§6)."""
+    """After a leader proposes to declare a node lost, it confirms no more renewals from that node."""
 
-    name = "no-lease-for-the-lost"
+    name = "no-renewal-after-loss"
     nothing = "no node was declared lost"
 
     def __init__(self) -> None:
@@ -245,17 +248,17 @@ class NoLeaseForTheLost(Rule):
         self._lost: dict[tuple[Life, str], Event] = {}
 
     def on_role(self, event: Event) -> None:
-        """Another reign knows nothing of the proposals of the one before."""
+        """Forget pending proposals when the role changes."""
         for key in [key for key in self._lost if key[0] == (event.n, event.inc)]:
             del self._lost[key]
 
     def on_node(self, event: Event) -> None:
-        """A node that registers anew has a lease to come; so has one whose loss was refused."""
+        """Allow renewals again once the node registers."""
         if event.f.get("do") == "register":
             self._lost.pop(((event.n, event.inc), event.text("node")), None)
 
     def on_lease(self, event: Event) -> None:
-        """A leader proposes a loss, or confirms."""
+        """Record a proposed loss, or check a confirmation."""
         life = (event.n, event.inc)
         if event.f.get("do") == "lost":
             self._lost[life, event.text("node")] = event

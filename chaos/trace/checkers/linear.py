@@ -1,8 +1,3 @@
-"""Whether one copy, asked one call after the other, could have given all answers about jobs, and about locks.
-
-Owns: the search's verdict as a finding.  Must not know: the search (`chaos.history`).
-"""
-
 from __future__ import annotations
 
 from chaos.history.jobs import job_history
@@ -17,37 +12,37 @@ STEPS_MAX = 200_000
 
 
 def linearizable(trace: Trace) -> Finding:
-    """The calls about each job have an order that agrees with time and with every answer (Herlihy and Wing)."""
+    """Check that the operations on each job are linearizable."""
     verdict = Verdict("linearizable")
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(job_history(trace), Job(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the search over the calls on {outcome.key} was given up after {outcome.steps} steps")
+            verdict.unknown(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:
             stuck = " or ".join(f"{o.input} → version {o.output[0]} at {o.output[1]}" for o in outcome.stuck[:3])
             shown = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
-            verdict.violated(f"no order of the calls on {outcome.key} gives {stuck}", *shown)
-    return verdict.finding("no call about a job was answered")
+            verdict.violated(f"no order of the operations on {outcome.key} gives {stuck}", *shown)
+    return verdict.finding("no job operation completed")
 
 
 def locks_linearizable(trace: Trace) -> Finding:
-    """The calls about each lock have an order that agrees with time, and in which it has one holder at a time."""
+    """Check that the operations on each lock are linearizable."""
     verdict = Verdict("locks-linearizable")
     events = {event.ref: event for event in trace.kind("op")}
     for outcome in check(lock_history(trace), Lock(), STEPS_MAX):
         if outcome.ok is None:
-            verdict.unknown(f"the search over the calls on {outcome.key} was given up after {outcome.steps} steps")
+            verdict.unknown(f"the linearizability search on {outcome.key} gave up after {outcome.steps} steps")
             continue
         verdict.checked += outcome.operations
         if outcome.ok is False:
             stuck = " or ".join(f"{o.input} → {o.output}" for o in outcome.stuck[:3])
             shown = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
-            text = f"no order of the calls on {outcome.key} gives {stuck}"
+            text = f"no order of the operations on {outcome.key} gives {stuck}"
             times = [event.t for event in shown] or [0.0]
             if drifted(trace, min(times), max(times)):
                 verdict.retract(text, outcome.operations)
             else:
                 verdict.violated(text, *shown)
-    return verdict.finding("no call about a lock was answered")
+    return verdict.finding("no lock operation completed")

@@ -1,8 +1,3 @@
-"""A cut link is silent.
-
-Owns: the proof that what chaos says it cut carried nothing.  Must not know: how cuts are made.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
@@ -10,7 +5,7 @@ from chaos.trace.events import FLUSH_MS, Event, Trace
 
 
 def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
-    """Every fault that silences a stream wholly, with its heal if it was told."""
+    """Return every proxy fault that blocks a stream completely, with its heal event if there is one."""
     heals = {event.text("id"): event for event in trace.kind("heal")}
     return [
         (fault, heals.get(fault.text("id")))
@@ -22,7 +17,7 @@ def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
 
 
 def link_cut_silent(trace: Trace) -> Finding:
-    """Between fault and heal not one byte is forwarded, and no message sent after the cut arrives before the heal."""
+    """Check that a cut link forwards no bytes and delivers no messages until it is healed."""
     verdict = Verdict("link-cut-silent")
     cuts = full_cuts(trace)
     if not cuts:
@@ -54,7 +49,7 @@ def _check_messages(
     sent: dict[tuple[str, str], list[Event]],
     received: dict[str, Event],
 ) -> None:
-    """Compare message ids; clocks of different machines may differ by up to the margin."""
+    """Match sends to receives by message ID, allowing `FLUSH_MS` of clock skew."""
     source, _, target = fault.text("target").partition("~")
     for send in sent.get((source, target), []):
         arrived = received.get(send.text("m"))

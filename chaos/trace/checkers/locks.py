@@ -1,7 +1,4 @@
-"""A lock has one holder at a time, and a request of a client session one effect.
-
-Owns: what replicas, holders and the stores behind a lock must not show.  Must not know: how leases are counted.
-"""
+"""Checkers for locks and client sessions: mutual exclusion, FIFO order, exactly-once requests and session TTLs."""
 
 from __future__ import annotations
 
@@ -14,10 +11,10 @@ ENDS = ("release", "expired", "closed")
 
 
 class LockExclusive(Rule):
-    """At most one program believes at any time that it holds a lock, and fencing tokens rise from holder to holder.
+    """At most one client believes that it holds a lock, and fencing tokens increase from holder to holder.
 
-    A program's belief ends when it begins to release, or when its own count of its lease is over.  A store that refuses
-    low tokens never takes back what it has accepted, and always accepts the present holder.
+    A client stops believing so when it starts to release the lock or its own lease timer expires. A store protected by
+    the lock always accepts the current holder's token, and never a token lower than one it has accepted.
     """
 
     name = "lock-exclusive"
@@ -26,21 +23,21 @@ class LockExclusive(Rule):
     def __init__(self) -> None:
         super().__init__()
         self._granted: dict[tuple[Life, str], Event] = {}
-        """By what each replica applied: who has each lock now."""
+        """The current grant of each lock, per replica incarnation."""
         self._highest: dict[tuple[Life, str], Event] = {}
         self._believes: dict[str, Event] = {}
         self._accepted: dict[str, Event] = {}
         self._overlaps: list[tuple[str, Event, Event]] = []
-        """(in words, earlier holder, later one) where two believed that they held a lock."""
+        """(description, earlier holder, later holder) for each time two clients believed they held a lock."""
 
     def on_disk(self, event: Event) -> None:
-        """Whose state is replaced does not tell all grants."""
+        """Forget the grants of a replica whose state was replaced by a snapshot."""
         if event.f.get("op") in REPLACED:
             life = (event.n, event.inc)
             self._granted = {key: grant for key, grant in self._granted.items() if key[0] != life}
 
     def on_lock(self, event: Event) -> None:
-        """A grant or the end of one, as applied; or something that a store was told."""
+        """Check a grant, the end of a grant, or a write to the protected store."""
         do, key = event.f.get("do"), ((event.n, event.inc), event.text("lock"))
         if do == "write":
             self._write(event)
@@ -49,10 +46,10 @@ class LockExclusive(Rule):
         elif do in ENDS:
             before = self._granted.pop(key, None)
             if before is not None and before.f.get("session") != event.f.get("session"):
-                self.verdict.violated(f"{key[1]} was taken from a session that did not give it back", before, event)
+                self.verdict.violated(f"{key[1]} was released by a session that did not hold it", before, event)
 
     def on_op(self, event: Event) -> None:
-        """A program begins or ceases to believe that it holds a lock."""
+        """Track which client believes that it holds each lock."""
         op, phase, key = event.f.get("op"), event.f.get("ph"), event.text("key")
         if op == "acquire" and phase == "ok":
             self.verdict.checked += 1
@@ -67,7 +64,7 @@ class LockExclusive(Rule):
                 del self._believes[key]
 
     def finish(self, trace: Trace) -> None:
-        """Two held a lock: unless the leader's clock ended the lease of the first too early."""
+        """Report the overlaps, unless clock drift on a replica could have expired the first lease early."""
         for text, before, after in self._overlaps:
             if drifted(trace, before.t, after.t):
                 self.verdict.retract(text)
@@ -77,7 +74,7 @@ class LockExclusive(Rule):
     def _grant(self, key: tuple[Life, str], event: Event) -> None:
         holder, highest = self._granted.get(key), self._highest.get(key)
         if holder is not None:
-            self.verdict.violated(f"{key[1]} was granted twice without an end between", holder, event)
+            self.verdict.violated(f"{key[1]} was granted twice without a release", holder, event)
         if highest is not None and highest.number("token") >= event.number("token"):
             self.verdict.violated(f"a later holder of {key[1]} has no higher token", highest, event)
         self._granted[key] = self._highest[key] = event
@@ -87,37 +84,37 @@ class LockExclusive(Rule):
         before, holder = self._accepted.get(lock), self._believes.get(f"lock/{lock}")
         if event.f.get("accepted") is not True:
             if holder is not None and holder.f.get("client") == event.f.get("client"):
-                self.verdict.violated(f"the store refused the token of the holder of {lock}", holder, event)
+                self.verdict.violated(f"the store rejected the token of the holder of {lock}", holder, event)
             return
         if before is not None and _token(before) > _token(event):
-            self.verdict.violated(f"the store behind {lock} accepted a token lower than one before", before, event)
+            self.verdict.violated(f"the store behind {lock} accepted a stale token", before, event)
         self._accepted[lock] = event
 
 
 class LockInOrder(Rule):
-    """A lock that is given back goes to whoever has waited longest for it."""
+    """A released lock goes to the session that has waited longest."""
 
-    name = "lock-in-order"
-    nothing = "nobody waited for a lock"
+    name = "lock-fifo"
+    nothing = "no session waited for a lock"
 
     def __init__(self) -> None:
         super().__init__()
         self._lines: dict[tuple[Life, str], dict[str, Event]] = {}
-        """By what each replica applied: sessions in line, longest waiting first; perhaps not all of them."""
+        """The known waiters for each lock, oldest first, per replica incarnation."""
 
     def on_disk(self, event: Event) -> None:
-        """Whose state is replaced does not tell who left."""
+        """Forget the queues of a replica whose state was replaced by a snapshot."""
         if event.f.get("op") in REPLACED:
             self._lines = {key: line for key, line in self._lines.items() if key[0] != (event.n, event.inc)}
 
     def on_session(self, event: Event) -> None:
-        """A session that is over waits for nothing."""
+        """Remove an ended session from all queues."""
         for (life, _), line in self._lines.items():
             if life == (event.n, event.inc) and event.f.get("do") in ENDS:
                 line.pop(event.text("session"), None)
 
     def on_lock(self, event: Event) -> None:
-        """Somebody waits, leaves, or gets the lock."""
+        """Track the queue and check each grant against it."""
         do, session = event.f.get("do"), event.text("session")
         line = self._lines.setdefault(((event.n, event.inc), event.text("lock")), {})
         if do == "wait":
@@ -126,22 +123,22 @@ class LockInOrder(Rule):
             self.verdict.checked += do == "grant"
             first = next(iter(line.values()))
             if do == "grant" and first is not waited:
-                self.verdict.violated(f"{event.text('lock')} was given to who came later", first, waited, event)
+                self.verdict.violated(f"{event.text('lock')} was granted out of order", first, waited, event)
             del line[session]
 
 
 class OnceAskedOnceDone(Rule):
-    """A request of a client session takes effect at one log index, however often it was asked (dissertation §6.3)."""
+    """A session's request takes effect at one log index, however often it is retried (dissertation §6.3)."""
 
     name = "session-request-once"
-    nothing = "no client session asked for anything"
+    nothing = "no client session sent a request"
 
     def __init__(self) -> None:
         super().__init__()
         self._done: dict[tuple[str, int], Event] = {}
 
     def on_lock(self, event: Event) -> None:
-        """Something that a session may have asked for was applied."""
+        """Check an applied change that carries a session request ID."""
         request = event.part("request")
         session, serial = request.get("session"), request.get("serial")
         if not isinstance(session, str) or not isinstance(serial, int):

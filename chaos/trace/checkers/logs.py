@@ -1,9 +1,7 @@
-"""The replicated log: matching prefixes, commits without holes, nothing committed that is lost or replaced.
+"""Checkers for the Raft log: replication, commitment, durability and state machine safety.
 
-Owns: Raft's promises about entries (§5.3, §5.4).  Must not know: what entries mean, or majorities.
-
-Every `append`, `commit` and `apply` carries rolling hashes of the log's prefix (`marks`): equal
-hashes at an index mean equal logs up to it.
+`append`, `commit` and `apply` events carry rolling hashes of the log prefix (`marks`, `ph`). Equal hashes at an index
+mean equal logs up to that index. Section numbers refer to the Raft paper.
 """
 
 from __future__ import annotations
@@ -15,7 +13,7 @@ from chaos.trace.events import Event, Life, Trace
 
 
 class LogMatching(Rule):
-    """One (index, term) has one prefix everywhere, and one committed index has one prefix (§5.3)."""
+    """Log Matching: logs with the same (index, term), or the same committed index, are identical up to it (§5.3)."""
 
     name = "log-matching"
     nothing = "no index was seen twice"
@@ -25,14 +23,14 @@ class LogMatching(Rule):
         self._by_term: dict[tuple[int, int], tuple[str, Event]] = {}
         self._chain: dict[int, tuple[str, Event]] = {}
         self._early: dict[int, list[tuple[str, Event]]] = {}
-        """Applied or installed before a commit of it was told."""
+        """Prefixes that were applied or installed before any commit of them was traced."""
 
     def on_append(self, event: Event) -> None:
-        """A log's end is durable."""
+        """Check the last entry of the durable log."""
         self._end(event)
 
     def on_commit(self, event: Event) -> None:
-        """A log is committed up to there."""
+        """Compare the committed prefix with earlier commits."""
         self._end(event)
         chain = self._chain
         for index, ph in event.marks:
@@ -47,12 +45,12 @@ class LogMatching(Rule):
                     self._differ(index, known[1], event)
 
     def on_apply(self, event: Event) -> None:
-        """What is applied is what was committed."""
+        """Compare the applied prefix with the committed one."""
         for index, ph in event.marks:
             self._committed(index, ph, event)
 
     def on_disk(self, event: Event) -> None:
-        """A snapshot is of a committed log."""
+        """Compare a snapshot's prefix with the committed one."""
         if event.f.get("op") in (*REPLACED, WRITE):
             self._committed(event.number("index"), event.text("ph"), event)
 
@@ -81,7 +79,7 @@ class LogMatching(Rule):
 
     def _differ(self, index: int, first: Event, event: Event) -> None:
         if event.k == "disk":
-            self.verdict.violated(f"{event.n} has a snapshot of another log at index {index}", first, event)
+            self.verdict.violated(f"{event.n} has a snapshot of a different log at index {index}", first, event)
         else:
             self.verdict.violated(
                 f"index {index} is committed with different logs on {first.n} and {event.n}", first, event
@@ -89,7 +87,7 @@ class LogMatching(Rule):
 
 
 class CommitContiguous(Rule):
-    """A life commits and applies every index once, in order, from 1 or its snapshot: nothing committed disappears."""
+    """An incarnation commits and applies every index once and in order, starting at 1 or at its snapshot."""
 
     name = "commit-contiguous"
     nothing = "no commit in the trace"
@@ -102,20 +100,20 @@ class CommitContiguous(Rule):
         self._early: list[tuple[Event, int]] = []
 
     def on_commit(self, event: Event) -> None:
-        """The commit index rises."""
+        """Check that the commit continues from the previous one."""
         self._follows("commit", event)
         life = (event.n, event.inc)
         self._committed[life] = max(self._committed.get(life, 0), event.number("index"))
 
     def on_apply(self, event: Event) -> None:
-        """The state has it."""
+        """Check that the apply continues from the previous one and does not pass the commit index."""
         self._follows("apply", event)
         committed = self._committed.get((event.n, event.inc), 0)
         if event.number("index") > committed:
             self._early.append((event, committed))
 
     def on_disk(self, event: Event) -> None:
-        """Perhaps a snapshot, from which both go on."""
+        """Continue from the index of an installed snapshot."""
         life, index = (event.n, event.inc), event.number("index")
         if event.f.get("op") == REFETCH:
             self._last["apply", life] = event
@@ -140,15 +138,15 @@ class CommitContiguous(Rule):
             self._holes.append((kind, event, before))
 
     def finish(self, trace: Trace) -> None:
-        """What a life dropped of its trace it may have told there."""
+        """Report the violations, unless the incarnation dropped trace events."""
         for kind, event, before in self._holes:
             expected = before.number("index") + 1 if before is not None else 1
             if trace.lives[event.n, event.inc].dropped:
-                self.verdict.retract(f"{event.n} dropped events of its trace")
+                self.verdict.retract(f"{event.n} dropped trace events")
                 continue
             witnesses = (event,) if before is None else (before, event)
             first = event.number("first")
-            text = f"never told the {kind} of {expected}..{first - 1}" if first > expected else f"{kind}s {first} again"
+            text = f"skipped the {kind} of {expected}..{first - 1}" if first > expected else f"{kind}s {first} again"
             self.verdict.violated(f"{event.n} {text}", *witnesses)
         for event, committed in self._early:
             if not trace.lives[event.n, event.inc].gap:
@@ -158,13 +156,13 @@ class CommitContiguous(Rule):
 
 
 class CommittedKept(Rule):
-    """A store that held a committed entry durably never overwrites it and finds it after a restart.
+    """A store never overwrites a committed entry that it has persisted, and still has it after a restart.
 
-    An entry of its own at a committed index proves nothing: a leader cut off keeps what it appended
-    alone until the new leader replaces it (§5.3).
+    A different entry at a committed index is no violation: a partitioned leader keeps its uncommitted entries until the
+    new leader overwrites them (§5.3).
     """
 
-    name = "committed-kept"
+    name = "commit-durability"
     nothing = "no committed entry was held"
 
     def __init__(self) -> None:
@@ -173,16 +171,16 @@ class CommittedKept(Rule):
         self._committed: dict[int, tuple[str, Event]] = {}
 
     def on_commit(self, event: Event) -> None:
-        """Something is committed."""
+        """Record the committed prefix hashes."""
         for index, ph in event.marks:
             self._committed.setdefault(index, (ph, event))
 
     def on_store(self, event: Event) -> None:
-        """A life begins with what its store holds."""
+        """Check the entries that are missing after a restart."""
         self._gone(event, self._logs.store(event), {})
 
     def on_append(self, event: Event) -> None:
-        """Entries are durable, and replace what stood there."""
+        """Check the entries that an append overwrites."""
         replaced = self._logs.append(event)
         if replaced:
             self._gone(event, replaced, dict(event.marks))
@@ -194,11 +192,11 @@ class CommittedKept(Rule):
                 continue
             self.verdict.checked += 1
             if index > event.number("index") or now.get(index, ph) != ph:
-                how = "came back without" if event.k == "store" or event.f.get("recovered") else "replaced"
+                how = "restarted without" if event.k == "store" or event.f.get("recovered") else "replaced"
                 self.verdict.violated(f"{event.n} {how} the committed entry {index}", before, committed[1], event)
 
     def finish(self, trace: Trace) -> None:
-        """What still stands at the end was kept."""
+        """Count the committed entries that are still stored."""
         committed = self._committed
         self.verdict.checked += sum(
             1 for index, ph, _ in self._logs.all() if index in committed and committed[index][0] == ph
@@ -206,7 +204,7 @@ class CommittedKept(Rule):
 
 
 class StateMachineSafety(Rule):
-    """At one index every replica applies one entry, and so stands on one log (§5.4.3)."""
+    """State Machine Safety: all replicas apply the same entry at each index (§5.4.3)."""
 
     name = "state-machine-safety"
     nothing = "no index was applied twice"
@@ -216,11 +214,11 @@ class StateMachineSafety(Rule):
         self._applied: dict[int, tuple[str, Event]] = {}
 
     def on_apply(self, event: Event) -> None:
-        """A replica has applied up to an index."""
+        """Compare the applied prefix with those of other replicas."""
         self._take(event)
 
     def on_disk(self, event: Event) -> None:
-        """A snapshot takes the place of applying."""
+        """Treat an installed snapshot as applied."""
         if event.f.get("op") in REPLACED:
             self._take(event)
 
@@ -233,20 +231,20 @@ class StateMachineSafety(Rule):
 
 
 class EqualDigests(Rule):
-    """All replicas that report a digest of their state at an index report the same one (DESIGN.md §4).
+    """All replicas report the same state digest at the same index.
 
-    Programs that work it out in different ways are not compared (`raft.messages.Digest`): an upgrade is under way.
+    Digests computed by different algorithms, as during an upgrade, are not compared.
     """
 
     name = "equal-digests"
-    nothing = "no digest was told twice"
+    nothing = "no two digests at the same index"
 
     def __init__(self) -> None:
         super().__init__()
         self._digests: dict[tuple[int, str], Event] = {}
 
     def on_digest(self, event: Event) -> None:
-        """A replica digested its state."""
+        """Compare the digest with the first one at this index."""
         way, _, _ = event.text("digest").rpartition(":")
         first = self._digests.setdefault((event.number("index"), way), event)
         self.verdict.checked += first is not event

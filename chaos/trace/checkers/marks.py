@@ -1,9 +1,3 @@
-"""Rolling hashes of logs: equal hashes at an index mean equal logs up to it.
-
-Owns: what each store held durably over time, by the marks of its `append` events.
-Must not know: any invariant.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -13,37 +7,37 @@ from chaos.trace.events import Event
 
 
 class HeldLogs:
-    """The durable log of every store, as its `append` events tell it: the marks that stand now."""
+    """The durable log of every store, as the (index, prefix hash, event) marks of its `append` events."""
 
     def __init__(self) -> None:
         self._rosters = Rosters()
         self._held: dict[tuple[str, str], list[tuple[int, str, Event]]] = {}
 
     def store(self, event: Event) -> list[tuple[int, str, Event]]:
-        """A life begins on a store; the marks beyond what it holds, if it is one that was seen before."""
+        """Process a `store` event. Return the marks that the store lost in the restart."""
         self._rosters.store(event)
         return self._cut(self._of(event), event.number("index") + 1)
 
     def append(self, event: Event) -> list[tuple[int, str, Event]]:
-        """Entries are durable; the marks at and behind the first of them, which stood until now."""
+        """Process an `append` event. Return the marks that it overwrote."""
         mine = self._of(event)
         replaced = self._cut(mine, event.number("first"))
         mine += [(index, ph, event) for index, ph in event.marks]
         return replaced
 
     def last(self, event: Event) -> int:
-        """The last index that the store of the event's life holds."""
+        """Return the last index in the store of the event's incarnation."""
         mine = self._of(event)
         return mine[-1][0] if mine else 0
 
     def down_from(self, event: Event, index: int) -> Iterator[tuple[int, str]]:
-        """The store's marks at or below `index`, from the highest down."""
+        """Yield the store's marks at or below `index`, highest first."""
         for at, ph, _ in reversed(self._of(event)):
             if at <= index:
                 yield at, ph
 
     def all(self) -> Iterator[tuple[int, str, Event]]:
-        """Every mark that stands."""
+        """Yield the current marks of all stores."""
         for mine in self._held.values():
             yield from mine
 
@@ -52,7 +46,7 @@ class HeldLogs:
 
     @staticmethod
     def _cut(mine: list[tuple[int, str, Event]], first: int) -> list[tuple[int, str, Event]]:
-        """Take off and return what stands at `first` and behind it."""
+        """Remove and return the marks at `first` and above."""
         if not mine or mine[-1][0] < first:
             return []
         at = len(mine)

@@ -1,10 +1,6 @@
-"""Who votes, as each replica's own trace tells it: stores, configurations, majorities.
+"""Reconstruct each replica's Raft state from a trace: its store, configuration, durable log and snapshots.
 
-Owns: which store a life runs on, the configuration it goes by, and what is a majority of that.
-Must not know: any invariant.
-
-Traces that tell no configuration (of older programs) fall back to "all replicas seen": then what must hold of
-memberships is not checked, and majorities are those of all.
+If a trace has no configuration events, checkers skip the membership rules and treat every replica as a voter.
 """
 
 from __future__ import annotations
@@ -16,11 +12,11 @@ from msgspec import Struct
 from chaos.trace.events import Event, Life
 
 Stores = dict[str, str]
-"""Replica → store."""
+"""Store IDs by replica ID."""
 
 
 class Roster(Struct, frozen=True):
-    """One configuration, and the event that told it.  `outgoing`: the old voters of a joint one (§6)."""
+    """A Raft configuration and the event that traced it. `outgoing` holds the old voters of a joint one (§6)."""
 
     index: int
     voters: Stores
@@ -29,16 +25,16 @@ class Roster(Struct, frozen=True):
     told: Event
 
     def majority_of(self, nodes: Collection[str]) -> bool:
-        """Whether these replicas are a majority of every half."""
+        """Return whether these replicas form a majority of both the new and the outgoing voters."""
         return all(_majority(half, nodes) for half in (self.voters, self.outgoing) if half)
 
     def may_vote(self, node: str, store: str) -> bool:
-        """Whether that store of that replica is a voter."""
+        """Return whether this store of this replica is a voter."""
         return store in (self.voters.get(node), self.outgoing.get(node))
 
     @property
     def electorate(self) -> list[str]:
-        """Everybody who votes, old and new, sorted."""
+        """All voters, outgoing and new, sorted."""
         return sorted({*self.voters, *self.outgoing})
 
 
@@ -47,7 +43,7 @@ def _majority(half: Stores, nodes: Collection[str]) -> bool:
 
 
 def roster_of(event: Event) -> Roster | None:
-    """The configuration that a note tells, if it tells one."""
+    """Return the configuration in a `note` event, if it has one."""
     voters = event.f.get("voters")
     if not isinstance(voters, dict) or not voters:
         return None
@@ -55,7 +51,7 @@ def roster_of(event: Event) -> Roster | None:
 
 
 class Rosters:
-    """Follows `store` and `note` events of all lives."""
+    """Track the store and configuration of every incarnation."""
 
     def __init__(self) -> None:
         self.stores: dict[Life, str] = {}
@@ -63,11 +59,11 @@ class Rosters:
         self._before: dict[Life, Roster] = {}
 
     def store(self, event: Event) -> None:
-        """A life began on a store."""
+        """Process a `store` event."""
         self.stores[event.n, event.inc] = event.text("id")
 
     def note(self, event: Event) -> Roster | None:
-        """The configuration that is told, if one is."""
+        """Process a `note` event and return its configuration, if it has one."""
         roster = roster_of(event)
         if roster is not None:
             life = (event.n, event.inc)
@@ -77,14 +73,14 @@ class Rosters:
         return roster
 
     def of(self, event: Event) -> Roster | None:
-        """The configuration that the event's life goes by."""
+        """Return the current configuration of the event's incarnation."""
         return self._of.get((event.n, event.inc))
 
     def recent(self, event: Event) -> list[Roster]:
-        """That one, and the one before: a deed is told a moment after it was decided."""
+        """Return the current and previous configuration. An action is traced slightly after it is decided."""
         life = (event.n, event.inc)
         return [roster for roster in (self._of.get(life), self._before.get(life)) if roster is not None]
 
     def holder(self, event: Event) -> tuple[str, str]:
-        """(replica, store): what keeps votes and entries; the store is "" where the trace tells none."""
+        """Return (replica, store ID) for the event. The ID is "" if the trace does not record it."""
         return event.n, self.stores.get((event.n, event.inc), "")

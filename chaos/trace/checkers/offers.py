@@ -1,27 +1,24 @@
-"""What nodes offer, by what the trace tells of them and of their pools.
-
-Owns: that arithmetic, worked out here anew.  Must not know: what is placed, or how the scheduler counts.
-"""
+"""Compute each node's allocatable resources from a trace, independently of the scheduler's own code."""
 
 from __future__ import annotations
 
 from chaos.trace.events import Event
 
 FACTORS = {"cpu_millicores": "cpu_percent", "memory_bytes": "memory_percent"}
-"""Resource → field of a `pool` event: hundredths of what a node has."""
+"""By resource, the `pool` event field that holds its overcommit percentage."""
 
 
 class Offers:
-    """Of all nodes, as of the `node` and `pool` events taken so far."""
+    """The allocatable resources of all nodes, according to the `node` and `pool` events so far."""
 
     def __init__(self) -> None:
         self._pools: dict[str, Event] = {}
         self._pool_of: dict[str, str] = {}
         self.capacity: dict[str, dict[str, int]] = {}
-        """By node, what it has itself."""
+        """Physical capacity by node, before overcommit."""
 
     def take(self, event: Event) -> list[str]:
-        """Take in an event; returns the nodes that may offer something else now."""
+        """Process an event and return the nodes whose allocatable resources may have changed."""
         if event.k == "pool":
             self._pools[event.text("pool")] = event
             return [node for node, pool in self._pool_of.items() if pool == event.text("pool")]
@@ -33,7 +30,7 @@ class Offers:
         return [node]
 
     def of(self, node: str) -> dict[str, int]:
-        """Amounts that may be booked on a node; empty when nothing is known of it."""
+        """Return a node's allocatable resources; empty if the node is unknown."""
         pool = self._pools.get(self._pool_of.get(node, ""))
         return {
             name: amount if pool is None or name not in FACTORS else amount * pool.number(FACTORS[name]) // 100

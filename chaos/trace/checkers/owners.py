@@ -1,7 +1,7 @@
-"""Who owns which arcs of the ring: one owner an arc and epoch, and only what has to move moves.
+"""Checkers for shard ownership on the consistent hash ring.
 
-Owns: the promises of DESIGN.md §5 about owners.  Must not know: how the ring is computed; it reads the owners of fixed
-probes that every change of owners tells, and of the nodes that placements name.
+They do not recompute the ring. Each `shard` event records the owners of a fixed set of probe keys, and each placement
+records the owner of its node.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from chaos.trace.events import Event
 
 
 class OneOwner(Rule):
-    """An epoch has one set of owners and an arc one owner in it, on every replica; epochs follow one another."""
+    """All replicas agree on the owners in each ring epoch, and each shard has one owner."""
 
-    name = "one-owner-per-arc"
-    nothing = "owners were never told twice"
+    name = "one-owner-per-shard"
+    nothing = "no two events report the owners of one epoch"
 
     def __init__(self) -> None:
         super().__init__()
@@ -22,15 +22,15 @@ class OneOwner(Rule):
         self._owners: dict[tuple[int, str], Event] = {}
 
     def on_shard(self, event: Event) -> None:
-        """New owners are in force."""
+        """Compare the epoch's owners with those seen by other replicas."""
         epoch = event.number("epoch")
         first = self._epochs.setdefault(epoch, event)
         self.verdict.checked += first is not event
         if any(first.f.get(name) != event.f.get(name) for name in ("index", "owners", "probes")):
-            self.verdict.violated(f"{first.n} and {event.n} know epoch {epoch} differently", first, event)
+            self.verdict.violated(f"{first.n} and {event.n} disagree about epoch {epoch}", first, event)
 
     def on_place(self, event: Event) -> None:
-        """A placement tells who owns its node in the epoch of the moment."""
+        """Check that the placement's node has one owner in the current epoch."""
         epoch, owner = event.number("ring_now"), event.f.get("owner")
         if epoch < 0:
             return
@@ -45,7 +45,7 @@ class OneOwner(Rule):
 class RingMoves(Rule):
     """Keys move only to an owner that joined or from one that left (consistent hashing)."""
 
-    name = "ring-moves-little"
+    name = "minimal-shard-movement"
     nothing = "owners never changed"
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class RingMoves(Rule):
         self._compared: set[int] = set()
 
     def on_shard(self, event: Event) -> None:
-        """New owners: compare the probes with those of the epochs beside it."""
+        """Compare the probe keys' owners with those in the adjacent epochs."""
         epoch = event.number("epoch")
         self._epochs.setdefault(epoch, event)
         for later in (epoch, epoch + 1):
@@ -74,8 +74,8 @@ class RingMoves(Rule):
         for number, (one, other) in enumerate(zip(old, new, strict=False)):
             if one != other and one not in left and other not in joined:
                 self.verdict.violated(
-                    f"probe {number} moved from {one} to {other} at epoch {after.number('epoch')}, and both owned arcs "
-                    "before and after",
+                    f"probe {number} moved from {one} to {other} at epoch {after.number('epoch')}, but both were "
+                    "owners before and after",
                     before,
                     after,
                 )
@@ -83,13 +83,13 @@ class RingMoves(Rule):
 
 
 class StaleOwner(Rule):
-    """A plan made before its node changed owners is refused (DESIGN.md §5)."""
+    """A plan is rejected if its node's owner changed after the plan was made."""
 
     name = "no-stale-owner"
-    nothing = "no plan of an earlier epoch came"
+    nothing = "no plan from an earlier epoch was applied"
 
     def on_place(self, event: Event) -> None:
-        """A placement, with the owner of its node in the plan's epoch, where that is not the present one."""
+        """Check a placement that was planned in an earlier epoch."""
         if "owner_then" not in event.f:
             return
         self.verdict.checked += 1

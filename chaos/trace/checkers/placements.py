@@ -1,8 +1,4 @@
-"""What is placed: capacity, ports, quotas, who may be, once an attempt, alike on all replicas; no run without it.
-
-Owns: the scheduler's promises, as every replica's applied changes show them.
-Must not know: how placements are chosen.
-"""
+"""Checkers for placement: capacity, ports, quotas, eligibility, single binding and deterministic apply."""
 
 from __future__ import annotations
 
@@ -20,13 +16,13 @@ from chaos.trace.events import Event, Life, Trace
 Fields = dict[str, Any]
 
 APPLIED = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
-"""Kinds of events that a replica tells when it applies an entry."""
+"""Event kinds that a replica traces when it applies an entry."""
 
 
 def _applied(trace: Trace) -> dict[Life, list[Event]]:
-    """The changes that each life applied, in its own order; lives with gaps are left out.
+    """Return the changes that each incarnation applied, in order. Incarnations with trace gaps are omitted.
 
-    Whose state was replaced applies entries again: from there on it counts as another life.
+    A snapshot install starts a new stream, keyed "incarnation#event", because entries may then be applied again.
     """
     streams: dict[Life, list[Event]] = {}
     replaced = {event.ref: event for events in installs(trace).values() for event in events}
@@ -44,20 +40,20 @@ def _applied(trace: Trace) -> dict[Life, list[Event]]:
 
 
 def _applied_streams(trace: Trace, *kinds: str) -> dict[Life, list[Event]]:
-    """Of what each life applied the changes of these kinds."""
-    assert set(APPLIED).issuperset(kinds), "these are not told when they are applied"
+    """Return the applied changes of these kinds, by incarnation."""
+    assert set(APPLIED).issuperset(kinds), "these event kinds are not traced on apply"
     found = {life: [event for event in events if event.k in kinds] for life, events in trace.derive(_applied).items()}
     return {life: events for life, events in found.items() if events}
 
 
 def longest_views(trace: Trace, *kinds: str) -> list[tuple[Life, list[Event]]]:
-    """Every life's view, complete from index 1 to where it ends, or takes a snapshot for what it did not see."""
+    """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
     views = _applied_streams(trace, *kinds).items()
     return sorted((life, events) for life, events in views if "#" not in life[1])
 
 
 class _Node:
-    """What is booked on one node."""
+    """The resources and ports allocated on one node."""
 
     def __init__(self) -> None:
         self.registered: Event | None = None
@@ -66,7 +62,7 @@ class _Node:
         self.ports: dict[int | str, Event] = {}
 
     def book(self, event: Event) -> None:
-        """An attempt takes its requests and ports."""
+        """Allocate an attempt's resources and ports."""
         self.release(event)
         self.booked[_attempt(event)] = event
         self._add(event, 1)
@@ -74,7 +70,7 @@ class _Node:
             self.ports[port] = event
 
     def release(self, event: Event) -> None:
-        """An attempt gives back what it booked."""
+        """Free an attempt's resources and ports."""
         booked = self.booked.pop(_attempt(event), None)
         if booked is not None:
             self._add(booked, -1)
@@ -88,7 +84,7 @@ class _Node:
 
 
 def _ports(event: Event) -> list[int | str]:
-    """A number for TCP, such as "53/UDP" for others."""
+    """Return the event's ports: a number for TCP, otherwise a string such as "53/UDP"."""
     found = event.f.get("ports")
     ports = (
         [p[-1] if isinstance(p, list | tuple) and p else p for p in found] if isinstance(found, list | tuple) else []
@@ -101,9 +97,10 @@ def _attempt(event: Event) -> str:
 
 
 def capacity(trace: Trace) -> Finding:
-    """At every committed index the requests on a node fit what it offers and each GPU, and a port is taken once.
+    """Check that no node or GPU is over-allocated at any index, and that no port is allocated twice.
 
-    A node offers its capacity times the factors of its pool, and no one request more than its capacity.
+    The total may reach the node's capacity times its pool's overcommit factor. A single request may not exceed the
+    physical capacity.
     """
     verdict = Verdict("capacity")
     for life, events in longest_views(trace, "place", "node", "pool"):
@@ -134,8 +131,8 @@ def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, offers
     offered_all, capacity = offers.of(event.text("node")), offers.capacity.get(event.text("node"), {})
     for resource, alone in event.part("requests").items():
         asked = node.totals[resource]
-        offered = offered_all.get(resource, 0 if "/" in resource else None)  # a named one may not be there at all
-        if alone > capacity.get(resource, alone):  # overcommit lets requests share a node, and makes none larger
+        offered = offered_all.get(resource, 0 if "/" in resource else None)  # a node may lack an extended resource
+        if alone > capacity.get(resource, alone):  # overcommit does not apply to a single request
             asked, offered = alone, capacity[resource]
         if alone and offered is not None and asked > offered:
             others = [other for other in islice(node.booked.values(), REFS_MAX) if other is not event]
@@ -150,15 +147,15 @@ def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, offers
 
 
 def _check_gpus(verdict: Verdict, node: _Node, event: Event) -> None:
-    """What attempts have of one device is not more than there is of it."""
+    """Check that the shares of each GPU add up to at most one device."""
     for device in _devices(event):
         sharing = [other for other in node.booked.values() if device in _devices(other)]
         if sum(_devices(other)[device] for other in sharing) > 1000:
-            verdict.violated(f"GPU {device} of {event.text('node')} is overbooked", *sharing[-REFS_MAX:])
+            verdict.violated(f"GPU {device} of {event.text('node')} is over-allocated", *sharing[-REFS_MAX:])
 
 
 def _devices(event: Event) -> dict[int, int]:
-    """Thousandths by GPU."""
+    """Return the allocated thousandths by GPU index."""
     gpus = event.part("gpus")
     listed, share = gpus.get("devices"), gpus.get("thousandths")
     return dict.fromkeys(listed, share) if isinstance(listed, list | tuple) and isinstance(share, int) else {}
@@ -168,11 +165,11 @@ def _check_ports(verdict: Verdict, node: _Node, event: Event) -> None:
     for port in _ports(event):
         other = node.ports.get(port)
         if other is not None and _attempt(other) != _attempt(event):
-            verdict.violated(f"port {port} of {event.text('node')} is booked twice", other, event)
+            verdict.violated(f"port {port} of {event.text('node')} is allocated twice", other, event)
 
 
 def placeable(trace: Trace) -> Finding:
-    """Whoever decided: at its index a placement is of a job that is not stopped, on a node that takes work."""
+    """Check that, at the index of each placement, the job is not stopped and the node is ready."""
     verdict = Verdict("placeable")
     for life, events in longest_views(trace, "place", "node", "job"):
         closed: dict[str, Event] = {}
@@ -202,7 +199,7 @@ def _closed_by(event: Event) -> str:
 
 
 def quota(trace: Trace) -> Finding:
-    """Nothing is placed that takes a namespace over its quota; a quota that is lowered stops nothing."""
+    """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations."""
     verdict = Verdict("quota")
     for life, events in longest_views(trace, "place", "namespace"):
         quotas: dict[str, dict[str, int]] = {}
@@ -236,22 +233,22 @@ _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
 
 
 def _taken_by(bound: Event) -> dict[str, int]:
-    """What an attempt has, by the names of quotas."""
+    """Return an attempt's usage, keyed by quota name."""
     requests = bound.part("requests").items()
     asked = {_QUOTAS.get(name, name): value for name, value in requests if value and type(value) is int}
     return {"allocations": 1, **asked}
 
 
 def one_bind_per_attempt(trace: Trace) -> Finding:
-    """An attempt of an allocation is bound to one node, at one index, once.
+    """Check that each attempt is bound once, and that an allocation has one live attempt at a time.
 
-    An attempt on a node that was declared lost stays booked there, and another may be bound in front of it.  Attempts
-    are counted anew in a job that was collected, and where a submission brings back allocations that another took away.
+    An attempt on a lost node keeps its resources but may be replaced. Attempt numbers restart when a job is garbage
+    collected, or when a submission restores allocations that a scale-down removed.
     """
     verdict = Verdict("one-bind-per-attempt")
     for _, events in longest_views(trace, "place", "node", "job"):
         bound_of: dict[str, dict[str, Event]] = {}
-        """Job → its attempts that count as bound."""
+        """The bound attempts of each job."""
         live: dict[str, Event] = {}
         for event in events:
             bound = bound_of.setdefault(event.text("job"), {})
@@ -274,17 +271,17 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
             if attempt in bound:
                 verdict.violated(f"{attempt} was bound twice", bound[attempt], event)
             elif allocation in live:
-                verdict.violated(f"{allocation} was bound again while an attempt is booked", live[allocation], event)
+                verdict.violated(f"{allocation} was bound again while an attempt is live", live[allocation], event)
             bound[attempt] = live[allocation] = event
     return verdict.finding("nothing was placed")
 
 
 def applied_alike(trace: Trace) -> Finding:
-    """Every replica makes the same changes at the same index (state machine safety, §5.4.3).
+    """Check that every replica makes the same changes at the same index (Raft paper §5.4.3).
 
-    Of two programs, as during an upgrade, one may tell more: what both tell has to be the same.
+    Between different versions, as during an upgrade, only the fields that both trace are compared.
     """
-    verdict = Verdict("applied-alike")
+    verdict = Verdict("deterministic-apply")
     programs = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
     first_seen: dict[int, tuple[Life, list[Event]]] = {}
     streams = _applied_streams(trace, "place", "node", "job")
@@ -298,7 +295,7 @@ def applied_alike(trace: Trace) -> Finding:
             if other == life:
                 continue
             verdict.checked += 1
-            # of the last index that a life wrote it may have written a part only
+            # An incarnation may have traced only part of its last index.
             partial = index in (ends[life], ends[other])
             alike = eq if _program(programs, life) == _program(programs, other) else _agree
             _compare(verdict, index, theirs, mine, alike, tolerant=partial)
@@ -306,12 +303,12 @@ def applied_alike(trace: Trace) -> Finding:
 
 
 def _program(programs: dict[Life, str], life: Life) -> str:
-    """What ran in this life; a view that begins with a snapshot is a part of one."""
+    """Return the software version of an incarnation, ignoring any "#" suffix."""
     return programs.get((life[0], life[1].partition("#")[0]), "")
 
 
 def _agree(one: Fields, other: Fields) -> bool:
-    """Whether both say the same of what both tell."""
+    """Return whether the fields that both events have are equal."""
     return all(other.get(name, value) == value for name, value in one.items())
 
 
@@ -333,8 +330,8 @@ def _compare(
 
 
 def run_was_placed(trace: Trace) -> Finding:
-    """A node starts only what was committed to it, under the epoch of that placement."""
-    verdict = Verdict("run-was-placed")
+    """Check that a node starts only attempts that were placed on it, under the epoch of that placement."""
+    verdict = Verdict("start-requires-placement")
     bound: dict[tuple[str, int], Event] = {}
     applied = trace.derive(AppliedRanges)
     for event in trace.kind("place"):
@@ -347,7 +344,7 @@ def run_was_placed(trace: Trace) -> Finding:
         placement = bound.get((event.text("allocation"), epoch))
         if placement is None:
             if not applied.by_any(epoch):
-                verdict.unknown(f"no replica's trace tells what index {epoch} did")
+                verdict.unknown(f"no replica's trace covers index {epoch}")
                 continue
             verdict.checked += 1
             verdict.violated(

@@ -1,10 +1,7 @@
-"""What ran on the nodes, against what was placed, reported and freed.
+"""Checkers for the processes that actually ran on nodes: capacity, double runs, orphans and unrequested stops.
 
-Owns: capacity as processes take it, capacity freed by exits alone, nothing left running.
-Must not know: leases, or how nodes run anything.
-
-Where a simulated kernel tells its own truth, that counts (`run` do=began, do=ended of the main process, do=emptied of
-the last); elsewhere what the sandboxer saw (do=start and do=exit).
+Simulated runs use the kernel's `run` events as ground truth: `began`, `ended` (main process) and `emptied` (last
+process). Real runs use the sandboxer's `start` and `exit`.
 """
 
 from __future__ import annotations
@@ -22,18 +19,18 @@ Attempt = tuple[str, int]
 
 
 def attempt_of(event: Event) -> Attempt:
-    """Which attempt a `run` or `place` event is about."""
+    """Return the attempt that a `run` or `place` event refers to."""
     return event.text("allocation"), event.number("epoch")
 
 
 def truth(trace: Trace) -> tuple[str, str]:
-    """(what a beginning is called, what an end is called) by whoever knows best in this trace."""
+    """Return the (start, end) action names to use: the kernel's if the trace has them, otherwise the sandboxer's."""
     told = any(event.f.get("do") == "began" for event in trace.kind("run"))
     return ("began", "emptied") if told else ("start", "exit")
 
 
 def capacity_on_nodes(trace: Trace) -> Finding:
-    """What really runs on a node fits the most that it has offered, at every moment."""
+    """Check that the processes running on a node never exceed the most it has had allocatable."""
     verdict = Verdict("capacity-on-nodes")
     begin, end = trace.derive(truth)
     offers, most = Offers(), dict[str, dict[str, int]]()
@@ -81,13 +78,13 @@ def _check_fit(
 
 
 ORDER_S = 0.001
-"""Kernel, sandboxer and replicas tell without hearing each other at once: within a millisecond their order is open."""
+"""Events from the kernel, the sandboxer and replicas within one millisecond have no defined order."""
 
 
 def freed_by_exit(trace: Trace) -> Finding:
-    """An attempt's room is freed only when nothing of it runs: after its exit, or with its machine (DESIGN.md §4).
+    """Check that an attempt's capacity is freed only after it exits or its machine loses power.
 
-    Whoever removes a node says that its machine is gone; what is freed by that is not judged.
+    Capacity freed by removing a node is exempt, because the operator asserts that the machine is gone.
     """
     verdict = Verdict("freed-only-by-exit")
     begin, end = trace.derive(truth)
@@ -114,7 +111,7 @@ def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, g
     off = trace.derive(powered_off).get(start.n, [])
     if start.t > release.t + ORDER_S:
         verdict.checked += 1
-        verdict.violated(f"{allocation} began on {start.n} after its room was freed", release, start)
+        verdict.violated(f"{allocation} started on {start.n} after its capacity was freed", release, start)
     elif (gone is not None and gone.t <= release.t + ORDER_S) or any(start.t <= f.t <= release.t for f in off):
         verdict.checked += 1
     elif start.f.get("do") == "start" and not _tells_all(trace, start):
@@ -123,31 +120,31 @@ def _check_freed(verdict: Verdict, trace: Trace, release: Event, start: Event, g
         verdict.checked += 1
         told = [start, release] if gone is None else [start, release, gone]
         verdict.violated(
-            f"{allocation} (epoch {epoch}) was freed at index {release.number('index')}, and nothing tells that it had "
-            f"ended on {start.n}",
+            f"{allocation} (epoch {epoch}) was freed at index {release.number('index')}, but no event shows it "
+            f"exiting on {start.n}",
             *told,
         )
 
 
 def _tells_all(trace: Trace, start: Event) -> bool:
-    """Whether the sandboxer that started it went on to tell: one that was killed leaves an end to others to report."""
+    """Return whether the sandboxer that started the attempt has a complete trace and was never replaced."""
     facts = trace.lives[start.n, start.inc]
     later = any(event.n == start.n and event.f.get("do") == "adopt" for event in trace.kind("run"))
     return not facts.gap and not facts.cut_short and not later
 
 
 LEASE_S = 10.0
-"""The default, where no lease tells its length."""
+"""Lease duration to assume if the trace has none."""
 SETTLES_S = 5.0
-"""Beyond two leases: an election, the stop grace, reports and their commits."""
-SETTLED = "settles: holds"
-"""A simulated run says so when nothing is on its way any more: then there is nothing to wait for."""
+"""Time allowed beyond two leases for an election, the grace period and committing the reports."""
+SETTLED = "final-state: holds"
+"""The note that a simulated run traces once it has converged. No further wait is needed after it."""
 
 
 def no_orphan(trace: Trace) -> Finding:
-    """Two leases and a grace after the last heal nothing runs that is not wanted any more.
+    """Check that no unwanted attempt still runs two leases and a grace period after the last heal.
 
-    That is: whose room was freed, whose job was stopped, or whose allocation was placed again.
+    An attempt is unwanted if its capacity was freed, its job was stopped or its allocation was placed again.
     """
     verdict = Verdict("no-orphan")
     found = trace.derive(afflictions)
@@ -157,7 +154,7 @@ def no_orphan(trace: Trace) -> Finding:
     settled_s = last_s - 2 * (max(leases_ms, default=0) / 1000 or LEASE_S) - SETTLES_S
     settled = any(event.text("text") == SETTLED for event in trace.kind("note"))
     if healed_s > settled_s and not settled:
-        return verdict.finding("the trace ends before the grace after the last heal is over")
+        return verdict.finding("the trace ends too soon after the last heal")
     settled_s = last_s if settled else settled_s
     sick = {node for each in found if each.heal is None for node in each.nodes}
     over, running = _Over(), dict[Attempt, Event]()
@@ -182,7 +179,7 @@ def no_orphan(trace: Trace) -> Finding:
 
 
 class _Over:
-    """What was committed that ends an attempt."""
+    """The committed changes that make attempts unwanted."""
 
     def __init__(self) -> None:
         self.freed: dict[Attempt, Event] = {}
@@ -190,7 +187,7 @@ class _Over:
         self._stopped: dict[str, Event] = {}
 
     def take(self, event: Event) -> None:
-        """A change."""
+        """Process an applied change."""
         do = event.f.get("do")
         if event.k == "place" and do == "release":
             self.freed.setdefault(attempt_of(event), event)
@@ -204,7 +201,7 @@ class _Over:
                 self._stopped[event.text("job")] = event
 
     def of(self, attempt: Attempt) -> Event | None:
-        """What ended it, if anything did."""
+        """Return the change that made the attempt unwanted, if any."""
         allocation, epoch = attempt
         later = [self._bound.get(allocation), self._stopped.get(allocation.rpartition(".")[0])]
         newer = [event for event in later if event is not None and event.number("index") > epoch]

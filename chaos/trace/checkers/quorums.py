@@ -1,9 +1,3 @@
-"""What takes a majority: committing, and going on as leader.
-
-Owns: commits against what the voters of the committing leader's configuration had on their disks, and how long a
-leader may lead without them.  Must not know: how votes are won, or what entries mean.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Collection
@@ -15,22 +9,22 @@ from chaos.trace.faults import STILL, Affliction, afflictions
 
 
 class _Durable:
-    """What one replica ever had on its disk, and said so."""
+    """Every log prefix that one replica has traced as durable."""
 
     def __init__(self) -> None:
         self.top = 0
         self.latest: Event | None = None
         self._pairs: set[tuple[int, str]] = set()
         self._known: set[int] = set()
-        """Where the log that it has now tells its prefix."""
+        """Indexes in the current log whose prefix hash is known."""
         self._untold: list[tuple[int, int]] = []
-        """Ranges that no append told: an event of them is missing."""
+        """Index ranges whose `append` event is missing."""
 
     def take(self, event: Event) -> None:
-        """It appended, or installed a snapshot."""
+        """Process an append or a snapshot install."""
         found, first = event.marks, event.number("first")
         if 0 < first <= self.top and not event.f.get("recovered"):
-            self._known = {index for index in self._known if index < first}  # what was there is replaced
+            self._known = {index for index in self._known if index < first}  # overwritten
         self._pairs.update(found)
         self._known.update([index for index, _ in found])
         if first > self.top + 1 and event.number("snapshot") < 0:
@@ -39,7 +33,7 @@ class _Durable:
         self.latest = event
 
     def has(self, index: int, ph: str) -> bool:
-        """Whether the log up to `index` with that prefix was durable; of an index without a mark only that it was."""
+        """Return whether this prefix was durable. If no hash is known for `index`, check only the log's length."""
         if (index, ph) in self._pairs:
             return True
         if index in self._known or index > self.top:
@@ -48,10 +42,10 @@ class _Durable:
 
 
 class CommitByQuorum(Rule):
-    """What commits was durable on a majority of the voters before (§5.3, §5.4.2).
+    """An entry is durable on a majority of voters before it is committed (§5.3, §5.4.2).
 
-    A replica tells its append before its acknowledgement leaves, so the order of hybrid clocks holds; where a
-    trace may have lost its end, and clocks that differ, are allowed `FLUSH_MS`.
+    A replica traces an append before acknowledging it, so hybrid clock order is enough. Incomplete traces get a
+    tolerance of `FLUSH_MS`.
     """
 
     name = "commit-by-quorum"
@@ -67,26 +61,23 @@ class CommitByQuorum(Rule):
         self._leads: dict[Life, bool] = {}
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Track configuration changes."""
         self._rosters.note(event)
 
     def on_role(self, event: Event) -> None:
-        """Whoever has a role is a replica."""
+        """Track the replicas and which of them are leaders."""
         self._replicas.add(event.n)
         self._leads[event.n, event.inc] = event.f.get("role") == "leader"
 
     def on_append(self, event: Event) -> None:
-        """Entries are durable."""
+        """Record the durable entries."""
         durable = self._durable.get(event.n)
         if durable is None:
             durable = self._durable[event.n] = _Durable()
         durable.take(event)
 
     def on_commit(self, event: Event) -> None:
-        """The first to tell a higher commit is whoever decided it, or learned of it.
-
-        A leader goes by the newest configuration in its log, and by no other (§6).
-        """
+        """Check the first commit of each index. A leader must use the newest configuration in its log (§6)."""
         index = event.number("index")
         if index <= self._highest:
             return
@@ -102,7 +93,7 @@ class CommitByQuorum(Rule):
         return [node for node, durable in self._durable.items() if durable.has(index, ph)]
 
     def finish(self, trace: Trace) -> None:
-        """Those without a majority so far: later appends count where an earlier one may be missing."""
+        """Recheck the commits that had no majority, allowing for late or missing `append` events."""
         late = _LateAppends(trace) if self._short else None
         for commit, roster, sure in self._short:
             assert late is not None, "there is something to decide"
@@ -111,10 +102,10 @@ class CommitByQuorum(Rule):
             blind = [v for v in voters if v not in {*sure, *soon} and trace.may_be_missing(v, commit.hlc)]
             if _enough(roster, voters, {*sure, *soon}):
                 continue
-            shown = ", ".join(sorted(sure & {*voters})) or "nobody"
+            shown = ", ".join(sorted(sure & {*voters})) or "no replica"
             text = f"index {commit.number('index')} was committed by {commit.n} while durable on {shown}"
             if _enough(roster, voters, {*sure, *soon, *blind}):
-                self.verdict.retract(f"{text}; the trace of {', '.join(blind)} may miss its end")
+                self.verdict.retract(f"{text}; the trace of {', '.join(blind)} may be truncated")
             else:
                 latest = [d.latest for v, d in self._durable.items() if v in sure and d.latest is not None]
                 told = [roster.told] if roster is not None else []
@@ -122,7 +113,7 @@ class CommitByQuorum(Rule):
 
 
 class _LateAppends:
-    """Appends that are told after the commit they were for: only where traces are not whole."""
+    """The appends of replicas with incomplete traces, which may be traced after the commit they support."""
 
     def __init__(self, trace: Trace) -> None:
         self._of: dict[str, list[Event]] = {}
@@ -131,7 +122,7 @@ class _LateAppends:
                 self._of.setdefault(event.n, []).append(event)
 
     def had(self, voter: str, commit: Event) -> bool:
-        """Whether the voter tells, soon after, that it held what was committed."""
+        """Return whether the voter traced the committed prefix within `FLUSH_MS` of the commit."""
         index, ph = commit.number("index"), commit.text("ph")
         durable = _Durable()
         for event in self._of.get(voter, ()):
@@ -148,14 +139,14 @@ def _enough(roster: Roster | None, voters: list[str], nodes: Collection[str]) ->
 
 
 PATIENCE = 3.0
-"""Election timeouts within which a leader that no majority answers gives up; its clock may run slow."""
+"""Election timeouts within which a leader without a quorum must step down, allowing for a slow clock."""
 TOLD_S = 0.1
 
 
 def cut_off_leader_steps_down(trace: Trace) -> Finding:
-    """A leader that a fault parts from every majority does not lead for longer than a few election timeouts.
+    """Check that a leader partitioned from every majority steps down within a few election timeouts (CheckQuorum).
 
-    It can renew nobody's lease and answer no read, so whoever talks to it waits for nothing (DESIGN.md §3).
+    Such a leader cannot renew leases or serve reads, so its clients would wait in vain.
     """
     verdict = Verdict("cut-off-leader-steps-down")
     found = trace.derive(afflictions)
@@ -166,7 +157,7 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     for event in trace.kind("note", "role", "disk"):
         life = (event.n, event.inc)
         if event.k == "disk":
-            if event.text("err") and life in terms:  # its consensus ends with that, though its process may take a while
+            if event.text("err") and life in terms:  # a disk error stops Raft before the process exits
                 spans.append((*terms.pop(life), event.t))
             continue
         if event.k == "note":
@@ -181,16 +172,16 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
         if event.f.get("role") == "leader" and roster is not None:
             terms[life] = (event, [roster])
     for life, (event, known) in terms.items():
-        spans.append((event, known, (trace.lives[life].last_hlc >> 16) / 1000))  # it lives for as long as it tells
+        spans.append((event, known, (trace.lives[life].last_hlc >> 16) / 1000))  # leads until its last event
     for leader, known, end_s in spans:
         patience = patience_s.get((leader.n, leader.inc), 0.0)
         if patience > TOLD_S:
             _check_reign(verdict, found, leader, known, end_s, patience)
-    return verdict.finding("no leader was parted from its majority for long")
+    return verdict.finding("no leader was partitioned from its majority for long enough")
 
 
 def _patience(trace: Trace) -> dict[Life, float]:
-    """How long each life may lead alone, by the longest time-out that it told of: it follows what was measured."""
+    """Return each incarnation's time limit for stepping down, based on its longest traced election timeout."""
     timeout_ms = {(e.n, e.inc): e.number("election_ms") for e in trace.kind("store")}
     for event in trace.kind("note"):
         life = (event.n, event.inc)
@@ -202,9 +193,9 @@ def _patience(trace: Trace) -> dict[Life, float]:
 def _check_reign(
     verdict: Verdict, found: tuple[Affliction, ...], leader: Event, known: list[Roster], end_s: float, patience_s: float
 ) -> None:
-    """Compare one leader's time with every fault that parts it from others, together with those in force by then.
+    """Check one leadership against each fault that, with the other active faults, cuts the leader off.
 
-    `known` are the configurations that it went by, in order; one that it reached a majority of excuses it.
+    `known` lists the leader's configurations in order. Reaching a quorum of any one in use at the time is enough.
     """
     for each in found:
         start_s = max(each.whole_s[0], leader.t)
@@ -227,20 +218,20 @@ def _check_reign(
         verdict.checked += 1
         if end_s > until_s:
             verdict.violated(
-                f"{leader.n} led term {leader.number('term')} on, {1000 * patience_s:.0f} ms after a "
-                f"{each.kind} had parted it from every majority",
+                f"{leader.n} still led term {leader.number('term')}, {1000 * patience_s:.0f} ms after a "
+                f"{each.kind} fault cut it off from every majority",
                 each.fault,
                 leader,
             )
 
 
 def _reached(leader: str, roster: Roster, apart: list[Affliction]) -> set[str]:
-    """The voters that no fault parts from the leader."""
+    """Return the voters that no fault separates from the leader."""
     return {v for v in roster.electorate if v == leader or not any(f.parts(leader, v) for f in apart)}
 
 
 class CommitsOwnTerm(Rule):
-    """A leader counts replicas only for entries of its own term; those of earlier terms follow with them (§5.4.2)."""
+    """A leader commits by counting replicas only for entries of its own term (§5.4.2)."""
 
     name = "commits-own-term"
     nothing = "no leader committed anything"
@@ -250,14 +241,14 @@ class CommitsOwnTerm(Rule):
         self._leads: dict[Life, Event] = {}
 
     def on_role(self, event: Event) -> None:
-        """A leader's time begins or ends."""
+        """Track which incarnations are leaders."""
         if event.f.get("role") == "leader":
             self._leads[event.n, event.inc] = event
         else:
             self._leads.pop((event.n, event.inc), None)
 
     def on_commit(self, event: Event) -> None:
-        """A commit; a follower's may end with an entry of an earlier term."""
+        """Check a leader's commit. A follower's commit may end at an entry of an earlier term."""
         leads = self._leads.get((event.n, event.inc))
         if leads is None:
             return

@@ -1,7 +1,4 @@
-"""Leases of leaders: while one may answer reads alone, its successor commits nothing (DESIGN.md §3).
-
-Owns: how long a new leader waited with its first commit.  Must not know: who read what, or leases of nodes.
-"""
+"""Checkers for linearizable reads: no stale reads, and a new leader waits out the old leader's lease."""
 
 from __future__ import annotations
 
@@ -10,44 +7,44 @@ from chaos.trace.events import Event, Life
 
 
 class OldLeaseWaitedOut(Rule):
-    """A leader's first commit comes a lease after the newest entry of an earlier term.
+    """A new leader commits nothing until one lease duration after the last entry of an earlier term.
 
-    When that entry was made is known within what a disk takes, so half of the lease is asked for; where a disk hung, it
-    was before its leader stepped down.  Whoever was handed the leadership need not wait: the lease was given up.  No
-    leader made entry 1.
+    The entry's creation time is known only to within a disk write, so half the lease is required. If a disk stalled,
+    the time its leader stepped down is used instead. A leadership transfer gives up the lease, so it needs no wait.
+    Entry 1 is exempt because no leader wrote it.
     """
 
-    name = "old-lease-waited-out"
-    nothing = "no leader followed one that may have read alone"
+    name = "leader-lease-wait"
+    nothing = "no leader succeeded one that could hold a lease"
 
     def __init__(self) -> None:
         super().__init__()
         self._lease_s: dict[Life, float] = {}
         self._first: dict[tuple[int, str], Event] = {}
-        """(index, prefix hash) → who had it on disk first."""
+        """The first `append` event of each (index, prefix hash)."""
         self._ends: dict[Life, Event] = {}
         self._handed: dict[Life, bool] = {}
         self._elected: dict[Life, tuple[Event, Event]] = {}
-        """Life → (its election, the end of its log then), until its first commit."""
+        """(election, last append before it) of each leader that has not committed yet."""
         self._leads: dict[Life, int] = {}
         self._led_by: dict[int, Life] = {}
-        """Term → its leader, which knows of itself when it read alone last."""
+        """The leader of each term. A re-elected leader need not wait for its own lease."""
         self._over_s: dict[int, float] = {}
-        """Term → when its leader stepped down."""
+        """The time at which each term's leader stepped down."""
 
     def on_note(self, event: Event) -> None:
-        """Perhaps a configuration."""
+        """Record the lease duration from a configuration."""
         if "voters" in event.f:
             self._lease_s[event.n, event.inc] = max(0, event.number("lease_ms")) / 1000
 
     def on_append(self, event: Event) -> None:
-        """Entries are durable."""
+        """Record when entries first became durable."""
         for pair in event.marks:
             self._first.setdefault(pair, event)
         self._ends[event.n, event.inc] = event
 
     def on_role(self, event: Event) -> None:
-        """Perhaps an election."""
+        """Track elections, transfers and step-downs."""
         life = (event.n, event.inc)
         self._elected.pop(life, None)
         if led := self._leads.pop(life, 0):
@@ -61,7 +58,7 @@ class OldLeaseWaitedOut(Rule):
             self._elected[life] = (event, self._ends[life])
 
     def on_commit(self, event: Event) -> None:
-        """Perhaps a leader's first."""
+        """Check the time of a leader's first commit."""
         life = (event.n, event.inc)
         lease_s = self._lease_s.get(life, 0)
         elected = self._elected.pop(life, None)
@@ -76,7 +73,7 @@ class OldLeaseWaitedOut(Rule):
         if event.t < made_s + lease_s / 2:
             waited_ms = 1000 * (event.t - made_s)
             self.verdict.violated(
-                f"{event.n} committed {waited_ms:.0f} ms after an entry of the leader before it, which may read alone "
+                f"{event.n} committed {waited_ms:.0f} ms after an entry of the previous leader, whose lease lasts "
                 f"for {1000 * lease_s:.0f} ms",
                 first,
                 leader,

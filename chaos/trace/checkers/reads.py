@@ -1,12 +1,3 @@
-"""No read is older than what was acknowledged before it was asked.
-
-Owns: the order of callers' answers in real time against the indexes that they name.  Must not know: how reads are
-confirmed.
-
-Real time is the wall clock of the processes that told of the calls: true in the simulator and on one machine.  Reads
-that ask for stale data are told as such and promise nothing.
-"""
-
 from __future__ import annotations
 
 from operator import attrgetter
@@ -18,7 +9,11 @@ _BY_TIME = attrgetter("t", "hlc", "n", "i")
 
 
 def no_stale_read(trace: Trace) -> Finding:
-    """A read answers from an index at least that of every answer given before it was asked (linearizability)."""
+    """Check that a read reflects at least the index of every operation that completed before it began.
+
+    Operations are ordered by wall clock, which is exact in the simulator and on one machine. Reads that explicitly
+    allow stale data are skipped.
+    """
     verdict = Verdict("no-stale-read")
     newest: Event | None = None
     asked: dict[tuple[str, str], Event | None] = {}
@@ -40,11 +35,11 @@ def no_stale_read(trace: Trace) -> Finding:
                 known = before.part("value")["index"]
                 if index < known:
                     verdict.violated(
-                        f"{event.text('id')} was answered from index {index}, asked after {before.text('id')} was "
-                        f"answered with {known}",
+                        f"{event.text('id')} read index {index}, but began after {before.text('id')} had "
+                        f"returned index {known}",
                         before,
                         event,
                     )
         if newest is None or index > newest.part("value")["index"]:
             newest = event
-    return verdict.finding("no read was asked after an answer")
+    return verdict.finding("no read began after another operation completed")

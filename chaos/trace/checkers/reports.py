@@ -1,8 +1,3 @@
-"""What nodes report, and what their workloads do: statuses in order, exits as they were, effects by token.
-
-Owns: the promises about what is said.  Must not know: placements, or how nodes run anything.
-"""
-
 from __future__ import annotations
 
 from typing import Any
@@ -14,7 +9,7 @@ from chaos.trace.events import Event, Life
 
 
 class StatusInOrder(Rule):
-    """Of an attempt's reports only higher sequences count; they begin anew when its node must tell all again."""
+    """An attempt's status reports are applied in increasing sequence order, until its node has to resend them all."""
 
     name = "status-in-order"
     nothing = "no report was applied twice for an attempt"
@@ -25,7 +20,7 @@ class StatusInOrder(Rule):
         self._known: dict[Life, dict[str, Event]] = {}
 
     def on_status(self, event: Event) -> None:
-        """Reports counted."""
+        """Check the sequence numbers of the applied reports."""
         mine, node = self._last.setdefault((event.n, event.inc), {}), event.text("node")
         for allocation, epoch, sequence, _ in event.rows("reports", str, int, int, str):
             key = (node, (allocation, epoch))
@@ -42,7 +37,7 @@ class StatusInOrder(Rule):
                 )
 
     def on_node(self, event: Event) -> None:
-        """A node that was lost, or runs another sandboxer, tells of every attempt anew."""
+        """Reset the sequences of a node that was lost or has a new sandboxer."""
         life, node = (event.n, event.inc), event.text("node")
         known = self._known.setdefault(life, {}).get(node)
         if event.f.get("do") not in ("register", "lost"):
@@ -55,23 +50,23 @@ class StatusInOrder(Rule):
                 del mine[key]
 
     def on_disk(self, event: Event) -> None:
-        """A snapshot takes the place of what was applied."""
+        """Reset the sequences when a snapshot replaces the state."""
         if event.f.get("op") in REPLACED:
             self._last.pop((event.n, event.inc), None)
 
 
 class ExitsHappened(Rule):
-    """An exit is told as the kernel saw it; what nobody saw is told as unknown, never as a made-up code."""
+    """A reported exit status matches what the kernel saw. An unobserved status is reported as unknown."""
 
-    name = "exits-happened"
-    nothing = "no end was told by the kernel itself"
+    name = "exit-status-accurate"
+    nothing = "no kernel exit events in the trace"
 
     def __init__(self) -> None:
         super().__init__()
         self._ended: dict[tuple[str, Attempt], Event] = {}
 
     def on_run(self, event: Event) -> None:
-        """A process ended, or its exit is told."""
+        """Record the kernel's exit status, or compare a reported one with it."""
         key = (event.n, attempt_of(event))
         if event.f.get("do") == "ended":
             self._ended[key] = event
@@ -85,7 +80,7 @@ class ExitsHappened(Rule):
         for name in ("code", "signal"):
             if name in happened.f and happened.f[name] != told.get(name):
                 self.verdict.violated(
-                    f"{key[1][0]} ended with {name} {happened.f[name]} on {event.n}, which tells {told.get(name)}",
+                    f"{key[1][0]} ended with {name} {happened.f[name]} on {event.n}, which reported {told.get(name)}",
                     happened,
                     event,
                 )
@@ -93,7 +88,7 @@ class ExitsHappened(Rule):
 
 
 class OneEffect(Rule):
-    """Whoever compares tokens never accepts one lower than it accepted before: at most one effect, always (§6)."""
+    """A resource that checks fencing tokens never accepts a token lower than one it has already accepted."""
 
     name = "at-most-one-effect"
     nothing = "no token was presented"
@@ -103,7 +98,7 @@ class OneEffect(Rule):
         self._highest: dict[str, tuple[tuple[int, ...], Event]] = {}
 
     def on_effect(self, event: Event) -> None:
-        """A token was presented for a key."""
+        """Check a token presented for a key."""
         self.verdict.checked += 1
         if event.f.get("accepted") is not True:
             return

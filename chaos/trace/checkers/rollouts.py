@@ -1,12 +1,3 @@
-"""Rollouts go bit by bit: so many at a time, each once those before it are ready, and no further than the canaries.
-
-Owns: what was away and what was ready at each step, by what each replica applied and by when programs began.
-Must not know: how a step is chosen.
-
-What is ready counts by the replicas' wall clocks; they may differ a little, and where one of them jumped nothing is
-proven.  A stop that the trace does not tell of is noticed at its exit: until then a violation may be missed.
-"""
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
@@ -20,21 +11,22 @@ from chaos.trace.faults import afflictions
 
 CLOCKS_S = 1.1
 DRIFT = 0.01
-"""By how much two machines' wall clocks may differ when a run begins, and by how much more with each second."""
+"""Wall clocks may differ by `CLOCK_SKEW_S` at the start of a run, and by this much more per second."""
 JUMPS = ("clock-step", "clock-drift")
 PROMOTED = "promoted"
 TERMS = ("replicas", "unavailable_max", "ready_ms", "canary")
 
 Began = Mapping[tuple[str, int], float]
-"""When each (allocation, epoch) began."""
+"""Start time by (allocation, epoch)."""
 
 
 def rollouts_gradual(trace: Trace) -> Finding:
-    """A rollout keeps as many ready as its job says, and replaces no more than its canaries until it is promoted.
+    """Check that a rollout keeps enough allocations ready, and replaces only its canaries until it is promoted.
 
-    An automatic rollback never prefers an unfinished rollout to a stable revision.
+    An automatic rollback must not prefer an unfinished rollout to a stable revision. Readiness depends on wall clocks,
+    so it is not checked for new allocations in runs with clock faults.
     """
-    verdict = Verdict("rollouts-gradual")
+    verdict = Verdict("rollout-limits")
     if not any("replaced" in event.f for event in trace.kind("roll")):
         return verdict.finding("nothing was replaced")
     even = all(each.kind not in JUMPS for each in trace.derive(afflictions))
@@ -42,7 +34,7 @@ def rollouts_gradual(trace: Trace) -> Finding:
     for event in trace.kind("run"):
         began.setdefault((event.text("allocation"), event.number("epoch")), event.t)
     steps_s: dict[int, float] = {}
-    for event in trace.kind("roll"):  # who starts again applies them later
+    for event in trace.kind("roll"):  # a restarted replica applies them again later
         steps_s.setdefault(event.number("index"), event.t)
     for life, events in longest_views(trace, "job", "status", "place", "node", "preempt", "roll"):
         _check_rollbacks(verdict, events)
@@ -61,9 +53,9 @@ def rollouts_gradual(trace: Trace) -> Finding:
                 if wrong:
                     verdict.violated(f"{wrong} (as applied by {life[0]})", rollout.submitted, event)
                 if "back_to" in event.f:
-                    del rollouts[job]  # from here on by an earlier file, which is not told again
+                    del rollouts[job]  # the restored specification is not traced again
             running.take(event)
-    return verdict.finding("nothing was replaced bit by bit")
+    return verdict.finding("no rolling update in the trace")
 
 
 def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
@@ -86,7 +78,7 @@ def _check_rollbacks(verdict: Verdict, events: Iterable[Event]) -> None:
 
 
 class _Rollout:
-    """One rollout, by the submission that began it."""
+    """The state of one rollout, starting from its submission."""
 
     def __init__(self, submitted: Event) -> None:
         self.submitted = submitted
@@ -97,7 +89,7 @@ class _Rollout:
     def step(
         self, event: Event, running: Mapping[str, tuple[int, str]], began: Began, now_s: float, skew_s: float
     ) -> str:
-        """What is wrong with a step that was taken at `now_s`, while this runs; "" if nothing is."""
+        """Check a step taken at `now_s`. Return a description of the violation, or ""."""
         self._promoted = self._promoted or event.f.get("phase") == PROMOTED
         job, moved = event.text("job"), event.many("moved")
         stopped = [f"{job}.{ordinal}" for ordinal in event.many("replaced")]
@@ -106,7 +98,7 @@ class _Rollout:
         )
         canary, replicas = self._terms["canary"], self._terms["replicas"]
         if canary and not self._promoted and len(self._replaced) > canary:
-            return f"{len(self._replaced)} of {job} were replaced for {canary} canaries that nobody had promoted"
+            return f"{len(self._replaced)} of {job} were replaced for {canary} canaries before promotion"
         surely, perhaps = (
             [name for name, (epoch, _) in running.items() if self._is_ready(name, epoch, now_s, began, doubt_s)]
             for doubt_s in (skew_s, -skew_s)
@@ -117,7 +109,7 @@ class _Rollout:
         return ""
 
     def _is_ready(self, name: str, epoch: int, now_s: float, began: Began, doubt_s: float) -> bool:
-        """Whether it counts: of an earlier revision at once, of this one after a while, give or take `doubt_s`."""
+        """Return whether the allocation is ready: always for an old revision, else after `ready_ms` + `margin_s`."""
         if int(name.rpartition(".")[2]) >= self._terms["replicas"]:
             return False
         if epoch < self.submitted.number("index"):

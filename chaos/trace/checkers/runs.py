@@ -1,8 +1,3 @@
-"""At most one process, and nothing stopped without an order.
-
-Owns: what the nodes' own events must not show.  Must not know: how leases are kept.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
@@ -11,18 +6,18 @@ from chaos.trace.faults import Affliction, beyond_promise
 from chaos.trace.runs import Attempt, attempts, meetings, overlap_ms
 
 ORDERED_END = "sandboxer stops its workloads"
-"""What a sandboxer writes before it stops everything because it was told to end."""
+"""The note that a sandboxer traces before it stops all workloads on shutdown."""
 GIVEN = ("grant", "renew")
 STOPPING_JOB = ("submit", "stop", "collect")
 STOPPING_NODE = ("lost", "state")
 OUT_OF_SERVICE = "skerry/out-of-service"
-"""The taint by which an operator says that a lost node's machine is off."""
+"""The taint with which an operator asserts that a lost node's machine is off."""
 
 
 def at_most_one_process(trace: Trace) -> Finding:
-    """No two attempts of an allocation run at once, unless an operator said that the older one's machine is off.
+    """Check that two attempts of an allocation never run at once, unless an operator declared the older node off.
 
-    What runs on without a lease (`on_disconnect: keep`) is not replaced until its node is back.
+    An `on_disconnect: keep` allocation runs without a lease, so it is not replaced until its node returns.
     """
     verdict = Verdict("at-most-one-process")
     given_up = _given_up(trace)
@@ -35,7 +30,7 @@ def at_most_one_process(trace: Trace) -> Finding:
             continue
         beyond = _beyond(trace, older, newer) if both else None
         if beyond is not None:
-            verdict.unknown(f"{older.allocation} ran twice at once under {beyond.kind}: beyond what is promised")
+            verdict.unknown(f"{older.allocation} ran twice at once under {beyond.kind}, which voids the guarantee")
             continue
         verdict.checked += 1
         if both:
@@ -51,7 +46,7 @@ def at_most_one_process(trace: Trace) -> Finding:
 
 
 def _given_up(trace: Trace) -> dict[str, Event]:
-    """Node → when an operator first said that its machine is off, or never comes back."""
+    """Return, by node, the first event in which an operator declared it out of service or removed it."""
     found: dict[str, Event] = {}
     for event in trace.kind("node"):
         off = any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.many("taints"))
@@ -61,13 +56,13 @@ def _given_up(trace: Trace) -> dict[str, Event]:
 
 
 def _beyond(trace: Trace, older: Attempt, newer: Attempt) -> Affliction | None:
-    """What took the promise away (DESIGN.md §6): of the older one's node, or of whoever may have declared it lost."""
+    """Return a timing fault on the older node or on any replica that voids the guarantee, if there is one."""
     return beyond_promise(trace, (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000)
 
 
 def absence_never_stops(trace: Trace) -> Finding:
-    """A node stops a workload only by a committed order, at its time-out or its lease's, or when its sandboxer ends."""
-    verdict = Verdict("absence-never-stops")
+    """Check that a node stops a workload only for a committed change, a deadline, lease expiry or shutdown."""
+    verdict = Verdict("no-unrequested-stop")
     orders = _orders(trace)
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
@@ -91,18 +86,18 @@ def absence_never_stops(trace: Trace) -> Finding:
             continue
         verdict.checked += 1
         verdict.violated(
-            f"{event.n} ended {event.text('allocation')} (epoch {event.number('epoch')}), and up to index {reached} "
-            "nothing was committed that orders it, nor had its lease run out",
+            f"{event.n} stopped {event.text('allocation')} (epoch {event.number('epoch')}), but up to index {reached} "
+            "no committed change requested it, and its lease had not expired",
             event,
         )
     return verdict.finding("nothing was stopped")
 
 
 def _note_lease(event: Event, expired: dict[str, Event]) -> None:
-    """Keep `expired` the nodes whose lease has run out and was not given anew, by whom and when.
+    """Update `expired`, the expiry events of the nodes that currently have no lease.
 
-    Agent and sandboxer tell without hearing each other, so within a millisecond their order says nothing: what the
-    sandboxer ends at that moment it ends for the lease that ran out.
+    A renewal in the same millisecond does not clear an expiry, because agent and sandboxer events are not ordered that
+    finely.
     """
     if event.f.get("do") == "expire":
         expired[event.n] = event
@@ -111,21 +106,21 @@ def _note_lease(event: Event, expired: dict[str, Event]) -> None:
 
 
 def is_given(event: Event) -> bool:
-    """Whether a lease is given that lasts: a confirmation may come too late to be worth anything."""
+    """Return whether the event grants or renews a lease that still has time left."""
     left_ms = event.f.get("left_ms", 1)
     return event.f.get("do") in GIVEN and isinstance(left_ms, int) and left_ms > 0
 
 
 def _orders(trace: Trace) -> dict[str, list[Event]]:
-    """Committed changes that may order a stop: by job and by node."""
+    """Return the committed changes that can cause a stop, by job, node and allocation."""
     found: dict[str, list[Event]] = {}
     for event in trace.kind("job"):
         if event.f.get("do") in STOPPING_JOB and event.f.get("outcome") != "unchanged":
             found.setdefault(f"job {event.text('job')}", []).append(event)
     for event in trace.kind("roll"):
-        if event.f.get("phase") == "run":  # by the clock; what is left of the run before is ended
+        if event.f.get("phase") == "run":  # a cron run replaces the previous run
             found.setdefault(f"job {event.text('job')}", []).append(event)
-        for ordinal in event.many("replaced"):  # perhaps long after any submission: a rollout may go back
+        for ordinal in event.many("replaced"):  # a rollback can come long after any submission
             found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)
     for event in trace.kind("node"):
         if event.f.get("do") in STOPPING_NODE:
@@ -142,7 +137,7 @@ def _orders(trace: Trace) -> dict[str, list[Event]]:
 
 
 def _ordered(stop: Event, orders: dict[str, list[Event]]) -> bool:
-    """Whether something committed after the placement, and told before the stop, accounts for it."""
+    """Return whether a change committed after the placement and before the stop explains it."""
     allocation, epoch = stop.text("allocation"), stop.number("epoch")
     job = allocation.rpartition(".")[0]
     wanted = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
@@ -151,5 +146,5 @@ def _ordered(stop: Event, orders: dict[str, list[Event]]) -> bool:
 
 
 def _leaves(stop: Event, ends: list[Event]) -> bool:
-    """Whether the sandboxer of this life had been told to end before."""
+    """Return whether the sandboxer was already shutting down."""
     return any((end.n, end.inc) == (stop.n, stop.inc) and end.i < stop.i for end in ends)

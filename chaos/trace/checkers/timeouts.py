@@ -1,28 +1,20 @@
-"""Who may run for so long is ended then, also by a sandboxer that found it running.
-
-Owns: when a time-out was told, against when the program began.  Must not know: how a sandboxer counts.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
+from chaos.trace.checkers.graces import SLACK
+from chaos.trace.checkers.kernels import Attempt
 from chaos.trace.events import Event, Trace
 from chaos.trace.faults import beyond_promise
 
-SLACK = 0.01
-"""Relative error of a clock within its bound."""
 SOON_S = 0.5
-"""A sandboxer that is busy, or has just been started, takes its time."""
-
-Attempt = tuple[str, str, int]
-"""(node, allocation, epoch)."""
+"""Delay allowed for a sandboxer that is busy or has just started."""
 
 
 class EndedInTime(Rule):
-    """A time-out comes when it is due, counted from the beginning, or as soon as there is a sandboxer again."""
+    """An attempt is stopped at its active deadline or, if no sandboxer was running then, as soon as one adopts it."""
 
-    name = "ended-in-time"
-    nothing = "nothing ran for too long"
+    name = "active-deadline"
+    nothing = "no attempt reached its deadline"
 
     def __init__(self) -> None:
         super().__init__()
@@ -31,7 +23,7 @@ class EndedInTime(Rule):
         self._late: list[tuple[Event, Event, float]] = []
 
     def on_run(self, event: Event) -> None:
-        """A program begins, is found again, or has run for too long."""
+        """Track starts and adoptions, and check each timeout."""
         do, attempt = event.f.get("do"), (event.n, event.text("allocation"), event.number("epoch"))
         if do in ("began", "start"):
             self._began.setdefault(attempt, event)
@@ -41,17 +33,17 @@ class EndedInTime(Rule):
             self._adopted[attempt] = event
         elif do == "timeout" and (began := self._began.get(attempt)) is not None:
             self.verdict.checked += 1
-            due_s = began.t + event.number("run_ms_max") / 1000 * (1 + SLACK)
+            due_s = began.t + event.number("active_deadline_ms") / 1000 * (1 + SLACK)
             adopted = self._adopted.get(attempt)
             late_s = event.t - max(due_s, 0.0 if adopted is None else adopted.t)
             if late_s > SOON_S:
                 self._late.append((began, event, late_s))
 
     def finish(self, trace: Trace) -> None:
-        """A machine that stood still, or whose clock ran out of bounds, is excused."""
+        """Report the violations, unless the node was paused or its clock drifted."""
         for began, ended, late_s in self._late:
             allocation = ended.text("allocation")
             if beyond_promise(trace, [ended.n], began.t, ended.t) is not None:
-                self.verdict.retract(f"{ended.n} stood still, or its clock ran out of bounds")
+                self.verdict.retract(f"{ended.n} was paused, or its clock drifted out of bounds")
             else:
-                self.verdict.violated(f"{allocation} was ended {late_s:.1f} s later than it should", began, ended)
+                self.verdict.violated(f"{allocation} was stopped {late_s:.1f} s after its deadline", began, ended)

@@ -1,8 +1,3 @@
-"""Jobs that run by the clock: each moment once, and one run at a time where the job wants that.
-
-Owns: the order of runs, by what each replica applied.  Must not know: what a schedule means, or what time it is.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
@@ -11,11 +6,11 @@ from chaos.trace.events import Event, Trace
 
 
 def runs_in_turn(trace: Trace) -> Finding:
-    """The moments of a job's runs rise unless its schedule is rewound.
+    """Check that a cron job's scheduled times increase, unless its schedule is rewound.
 
-    With `Forbid` none begins while anything of an earlier one lives.
+    With `Forbid`, a run must not start while an attempt of an earlier run is live.
     """
-    verdict = Verdict("runs-in-turn")
+    verdict = Verdict("concurrency-policy")
     for life, events in longest_views(trace, "job", "place", "roll"):
         begun: dict[str, Event] = {}
         rewound: set[str] = set()
@@ -40,9 +35,9 @@ def runs_in_turn(trace: Trace) -> Finding:
                 verdict.checked += 1
                 before, seen = begun.get(job), f"at index {event.number('index')} (as applied by {life[0]})"
                 if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
-                    verdict.violated(f"{job} runs again for a moment that it has run for {seen}", before, event)
+                    verdict.violated(f"{job} ran twice for one scheduled time {seen}", before, event)
                 if alone.get(job) and (others := live.get(job)):
-                    verdict.violated(f"{job} begins another run {seen} while one goes on", event, *others.values())
+                    verdict.violated(f"{job} started a run {seen} while one was active", event, *others.values())
                 begun[job] = event
                 rewound.discard(job)
-    return verdict.finding("no job ran by the clock")
+    return verdict.finding("no cron job ran")

@@ -1,1 +1,1 @@
-"""Telling a run in words: each narrator turns events of its kind into sentences that name them."""
+"""Turn a trace into a narrative summary (`skerry trace explain`)."""

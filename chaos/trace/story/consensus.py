@@ -1,7 +1,4 @@
-"""Who led when and why, who stepped down, who came back and how it caught up.
-
-Owns: sentences about replicas.  Must not know: the scheduler.
-"""
+"""Narrate Raft events: elections, step-downs, membership changes and restarts."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from chaos.trace.story.sentence import Told, counted, listed, span, tell, wall_t
 
 
 def opening(trace: Trace) -> list[Told]:
-    """What was recorded."""
+    """Describe the trace: its size, duration, processes and scenario."""
     if not trace.events:
         return []
     first, last = trace.events[0], trace.events[-1]
@@ -24,10 +21,10 @@ def opening(trace: Trace) -> list[Told]:
     others = sorted({n for n, _ in trace.lives} - set(trace.voters))
     replicas = f"the replicas {listed(trace.voters)}" if trace.voters else "no replica"
     since = f" from {started}" if (started := wall_time(first)) else ""
-    text = f"The trace holds {len(trace.events)} events over {span(first, last)}{since}: {replicas}"
-    text += f", besides {listed(others)}." if others else "."
+    text = f"The trace has {len(trace.events)} events over {span(first, last)}{since}: {replicas}"
+    text += f", plus {listed(others)}." if others else "."
     if absent := absent_voters(trace):
-        text += f" The configuration also names {listed(absent)}, of which nothing is here."
+        text += f" The configuration also names {listed(absent)}, whose trace is missing."
     told = [(meta.text("scenario"), str(meta.f.get("seed"))) for meta in metas if meta.text("scenario")]
     for scenario, seed in dict.fromkeys(told):
         text += f" It ran the scenario {scenario} with seed {seed}."
@@ -35,7 +32,7 @@ def opening(trace: Trace) -> list[Told]:
 
 
 def elections(trace: Trace) -> list[Told]:
-    """Every leader with its votes, and what came before."""
+    """Describe each election, with its votes and any recent fault on the previous leader."""
     told: list[Told] = []
     votes: dict[tuple[int, str], list[Event]] = {}
     for vote in trace.kind("vote"):
@@ -56,7 +53,7 @@ def elections(trace: Trace) -> list[Told]:
         before = [each.fault for each in trace.derive(afflictions) if each.touches(led) and each.fault.hlc < event.hlc]
         if before and event.ms - before[-1].ms < 10_000:
             fault = _burst_start(before)
-            text = text[:-1] + f", {span(fault, event)} after the fault on {led}, which led before."
+            text = text[:-1] + f", {span(fault, event)} after the fault on the previous leader {led}."
             refs.append(fault)
         led = event.n
         told.append(tell(event, text, refs))
@@ -64,7 +61,7 @@ def elections(trace: Trace) -> list[Told]:
 
 
 def _burst_start(faults: list[Event]) -> Event:
-    """The first of the faults that came together with the last one."""
+    """Return the first fault of the burst that contains the last one."""
     start = faults[-1]
     for fault in reversed(faults):
         if start.ms - fault.ms > 1000:
@@ -74,7 +71,7 @@ def _burst_start(faults: list[Event]) -> Event:
 
 
 def candidacies(trace: Trace) -> list[Told]:
-    """Who asked for votes again and again and was not elected, and how the others answered."""
+    """Describe repeated failed campaigns and how the voters responded."""
     told: list[Told] = []
     stood: dict[Life, Event] = {}
     for event in trace.kind("role"):
@@ -97,36 +94,36 @@ def _not_elected(trace: Trace, began: Event, ended: Event) -> list[Told]:
     ]
     asked = Counter(event.text("to") for event in votes if event.k == "send")
     if max(asked.values(), default=0) < 2:
-        return []  # somebody else was quicker
+        return []  # another candidate won before a second try
     answers = {event.text("fr"): event for event in votes if event.k == "recv"}
     ways: dict[str, list[str]] = {}
     for voter in sorted(asked):
         ways.setdefault(_answered(trace, voter, answers.get(voter)), []).append(voter)
     said = ", ".join(f"{listed(voters)} {way}" for way, voters in ways.items())
     times = f"{max(asked.values())} times in {span(began, ended)}"
-    text = f"{began.n} asked for votes {times} and did not get a majority: {said}."
+    text = f"{began.n} requested votes {times} and did not get a majority: {said}."
     return [tell(ended, text, [began, *answers.values(), ended], rank=-1)]
 
 
 def _answered(trace: Trace, voter: str, answer: Event | None) -> str:
-    """What became of a request for a vote; who follows a leader refuses others."""
+    """Describe a voter's response to a vote request."""
     if answer is None:
-        return "did not answer"
+        return "did not respond"
     if answer.f.get("granted"):
-        return "agreed"
+        return "granted it"
     roles = [event for event in trace.kind("role") if event.n == voter and event.hlc < answer.hlc]
     leader = roles[-1].text("leader") if roles else ""
-    return f"refused while following {leader}" if leader not in ("", voter) else "refused"
+    return f"rejected it while following {leader}" if leader not in ("", voter) else "rejected it"
 
 
 def _ballots(trace: Trace) -> list[Event]:
-    """Requests for votes as they were sent, and answers as they arrived."""
+    """Return the sent vote requests and the received vote responses."""
     wanted = (("send", "vote-request"), ("recv", "vote-reply"))
     return [event for event in trace.kind("send", "recv") if (event.k, event.f.get("type")) in wanted]
 
 
 def overwritten(trace: Trace) -> list[Told]:
-    """Entries that a replica had on its disk and gave up for those of a later leader."""
+    """Describe durable entries that a later leader overwrote."""
     told: list[Told] = []
     held: dict[Life, Event] = {}
     for event in trace.kind("append"):
@@ -137,15 +134,15 @@ def overwritten(trace: Trace) -> list[Told]:
         last = before.number("index")
         entries = f"entry {first}" if first == last else f"entries {first} to {last}"
         text = (
-            f"{event.n} gave up {entries} of term {before.number('last_term')} for what the leader of term "
-            f"{event.number('term')} has there: only what a majority holds is sure to stay."
+            f"{event.n} replaced {entries} of term {before.number('last_term')} with those of the leader of term "
+            f"{event.number('term')} (only committed entries are guaranteed to survive)."
         )
         told.append(tell(event, text, [before, event]))
     return told
 
 
 def memberships(trace: Trace) -> list[Told]:
-    """Who came, voted from then on, or left; the steps between two sets of voters are not told."""
+    """Describe membership changes, skipping joint configurations."""
     rosters: dict[int, Roster] = {}
     for note in trace.kind("note"):
         roster = roster_of(note)
@@ -169,7 +166,7 @@ def memberships(trace: Trace) -> list[Told]:
 
 
 def step_downs(trace: Trace) -> list[Told]:
-    """Every leader that became something else within one life."""
+    """Describe each leader that stepped down without restarting."""
     told: list[Told] = []
     leading: dict[tuple[str, str], Event] = {}
     for event in trace.kind("role"):
@@ -179,14 +176,14 @@ def step_downs(trace: Trace) -> list[Told]:
             leading.setdefault(life, event)
         elif led is not None:
             del leading[life]
-            why = event.text("why") or "no reason told"
+            why = event.text("why") or "no reason recorded"
             text = f"{event.n} stopped leading term {led.number('term')} after {span(led, event)}: {why}."
             told.append(tell(event, text, [led, event]))
     return told
 
 
 def restarts(trace: Trace) -> list[Told]:
-    """Every later life of a replica: what it found on its disk, and when it had caught up."""
+    """Describe each replica restart: the recovered log and the time it took to catch up."""
     told: list[Told] = []
     for voter in trace.voters:
         lives = trace.lives_of(voter)
@@ -200,11 +197,11 @@ def _restart(trace: Trace, voter: str, before: LifeFacts, after: LifeFacts) -> l
     if not mine:
         return []
     started = mine[0]
-    text = f"{voter} started again"
+    text = f"{voter} restarted"
     refs = [started]
     recovered = next((e for e in mine if e.k == "append" and e.f.get("recovered")), None)
     if recovered is not None:
-        text += f" and found its log up to index {recovered.number('index')} on its disk"
+        text += f" and recovered its log up to index {recovered.number('index')}"
         refs.append(recovered)
     told = [tell(started, text + ".", refs)]
     committed = [e for e in trace.kind("commit") if e.hlc < after.first_hlc]
@@ -213,22 +210,22 @@ def _restart(trace: Trace, voter: str, before: LifeFacts, after: LifeFacts) -> l
         reached = next((e for e in mine if e.k == "apply" and e.number("index") >= goal.number("index")), None)
         if reached is not None:
             words = (
-                f"{voter} had caught up {span(started, reached)} after its start: index {reached.number('index')} was "
-                f"applied, and {goal.number('index')} was the highest committed when it came back."
+                f"{voter} caught up in {span(started, reached)}: it applied index {reached.number('index')}, "
+                f"and the commit index at the restart was {goal.number('index')}."
             )
             told.append(tell(reached, words, [started, goal, reached]))
     return told
 
 
 def unknown_ends(trace: Trace) -> list[Told]:
-    """Lives whose last events are missing, and notes of dropped events."""
+    """Describe truncated trace files and dropped events."""
     told: list[Told] = []
     for facts in trace.lives.values():
         if facts.truncated:
             last = next(e for e in reversed(trace.events) if (e.n, e.inc) == facts.life)
-            text = f"The last line of {facts.life[0]} is cut in the middle: what it did at its end is unknown."
+            text = f"The trace of {facts.life[0]} is truncated, so its last actions are unknown."
             told.append(tell(last, text, [last]))
     for note in trace.kind("note"):
         if note.number("dropped") > 0:
-            told.append(tell(note, f"{note.n} dropped {note.number('dropped')} events of its trace here.", [note]))
+            told.append(tell(note, f"{note.n} dropped {note.number('dropped')} trace events here.", [note]))
     return told

@@ -1,7 +1,4 @@
-"""What was broken, by which proxy and toxic or by the simulator, how many bytes crossed, and when it was healed.
-
-Owns: sentences about `fault` and `heal`.  Must not know: how faults are injected.
-"""
+"""Narrate faults and heals, whether they come from a scenario, the proxy or the simulator."""
 
 from __future__ import annotations
 
@@ -17,27 +14,27 @@ LINKS_SHOWN = 8
 SIMULATOR = "simulator"
 SIMULATED = {
     "partition": "{0} and {1} were cut off from each other",
-    "bridge": "{0} and {1} were cut off from each other, but not from who is on neither side",
-    "ring": "{0} each heard only the two beside it in this order",
-    "flap": "{0} and {1} were cut off from each other time and again",
+    "bridge": "{0} and {1} were cut off from each other, but not from the nodes between them",
+    "ring": "{0} formed a ring in which each could reach only its two neighbours",
+    "flap": "{0} and {1} were repeatedly cut off from each other",
     "isolate": "{0} was cut off from all others",
-    "one-way-partition": "{1} heard nothing of {0}, but {0} heard {1}",
-    "cut": "{1} heard nothing of {0}, but {0} heard {1}",
-    "deaf": "{0} heard nobody, but was heard",
-    "mute": "{0} heard all, but nobody heard {0}",
-    "herd": "{0} were cut off from all replicas",
-    "guest": "{0} came to join the cluster",
+    "one-way-partition": "Messages from {0} to {1} were dropped, but not the reverse",
+    "cut": "Messages from {0} to {1} were dropped, but not the reverse",
+    "drop-inbound": "All messages to {0} were dropped",
+    "drop-outbound": "All messages from {0} were dropped",
+    "isolate-agents": "{0} were cut off from all replicas",
+    "add-member": "{0} started joining the cluster",
     "power": "{0} lost power",
     "power-agent": "{0} lost power",
     "power-all": "{0} lost power",
-    "restart": "{0} was told to end",
-    "upgrade": "{0} was told to end",
+    "restart": "{0} was asked to shut down",
+    "upgrade": "{0} was asked to shut down",
 }
-"""What a fault of the simulator did to {0}, and to {1} on the other side; where no word is here, its name has to do."""
+"""Sentence templates by simulator fault. {0} is the target and {1} the other side."""
 
 
 def process_faults(trace: Trace) -> list[Told]:
-    """Kills and pauses, with the role of whom they hit."""
+    """Describe kills and pauses, noting whether the target was the leader."""
     told: list[Told] = []
     for each in trace.derive(afflictions):
         fault, target = each.fault, each.fault.text("target")
@@ -52,7 +49,7 @@ def process_faults(trace: Trace) -> list[Told]:
             text = f"{who} was {'killed' if kind == 'kill' else 'paused'}{f' with {rule}' if rule else ''}."
         told.append(tell(fault, text, [fault, role] if role else [fault]))
         if each.heal is not None:
-            verb = "was started again" if kind == "kill" else "was let run on"
+            verb = "was restarted" if kind == "kill" else "was resumed"
             told.append(
                 tell(each.heal, f"{target} {verb} {span(fault, each.heal)} later.", [fault, each.heal], rank=-1)
             )
@@ -60,7 +57,7 @@ def process_faults(trace: Trace) -> list[Told]:
 
 
 def simulated_faults(trace: Trace) -> list[Told]:
-    """What the simulator did to links, disks and clocks: no proxy tells of it."""
+    """Describe the simulator's network, disk and clock faults."""
     told: list[Told] = []
     for each in trace.derive(afflictions):
         fault, heal = each.fault, each.heal
@@ -70,7 +67,7 @@ def simulated_faults(trace: Trace) -> list[Told]:
         told.append(tell(fault, _simulated(each, who), [fault]))
         if heal is not None:
             told.append(
-                tell(heal, f"The fault {each.kind} of {who} ended after {span(fault, heal)}.", [fault, heal], rank=-1)
+                tell(heal, f"The {each.kind} fault on {who} ended after {span(fault, heal)}.", [fault, heal], rank=-1)
             )
     return told
 
@@ -79,12 +76,12 @@ def _simulated(each: Affliction, who: str) -> str:
     done = {"kill": "{0} was killed", "pause": "{0} was paused"}.get(each.fault.text("kind"))
     words = SIMULATED.get(each.kind, done)
     if words is None:
-        return f"The fault {each.kind} hit {who}."
+        return f"A {each.kind} fault hit {who}."
     return f"{words.format(who, listed(each.sides[1]) if len(each.sides) > 1 else '')} (fault {each.kind})."
 
 
 def _leader_event(trace: Trace, node: str, at: Event) -> Event | None:
-    """The event that made `node` the leader it was at that time; None if it did not lead."""
+    """Return the election that made `node` the leader at that time, or None if it was not the leader."""
     led = None
     for event in trace.kind("role"):
         if event.hlc > at.hlc:
@@ -98,7 +95,7 @@ def _leader_event(trace: Trace, node: str, at: Event) -> Event | None:
 
 
 def link_faults(trace: Trace) -> list[Told]:
-    """Toxics that came together are told together."""
+    """Describe proxy faults. Toxics that were added together share one sentence."""
     told: list[Told] = []
     heals = {e.text("id"): e for e in trace.kind("heal")}
     bursts: list[list[Event]] = []
@@ -134,14 +131,14 @@ def _what(burst: list[Event], replicas: Sequence[str]) -> str:
     settings = ", ".join(f"{key} {value}" for key, value in first.part("args").items())
     words = f"toxic {kind} ({settings}) in {both} of {shown}"
     if kind != "timeout":
-        return f"The proxy disturbed {counted}: {words}."
+        return f"The proxy degraded {counted}: {words}."
     return f"The proxy {_parted(links, replicas)}: {words}."
 
 
 def _parted(links: list[str], replicas: Sequence[str]) -> str:
-    """``cut n1 off from n2 and n3`` if one node is on every link, else how many links it cut.
+    """Describe a cut: ``cut n1 off from n2 and n3`` if one node is on every link, otherwise the number of links.
 
-    Replicas have a connection for each direction, so one of them may go on hearing the others, or being heard.
+    Replicas have one connection per direction, so a cut between them can be one-way.
     """
     pairs = [link.partition("~")[::2] for link in links]
     on = Counter(node for pair in pairs for node in pair)
@@ -151,9 +148,9 @@ def _parted(links: list[str], replicas: Sequence[str]) -> str:
     one, others = everywhere[0], listed(sorted(node for node in on if node != everywhere[0]))
     if all(node in replicas for node in on):
         if all(source == one for source, _ in pairs):
-            return f"let {others} hear nothing of {one}, but not the other way round"
+            return f"dropped messages from {one} to {others}, but not the reverse"
         if all(target == one for _, target in pairs):
-            return f"let {one} hear nothing of {others}, but not the other way round"
+            return f"dropped messages from {others} to {one}, but not the reverse"
     return f"cut {one} off from {others}"
 
 
@@ -166,8 +163,8 @@ def _end(burst: list[Event], ended: list[Event]) -> Told:
     if len(ended) < len(burst):
         text += f" ({len(ended)} of the {len(burst)} toxics; the heal of the others is not in the trace)"
     if burst[0].text("kind") == "timeout":
-        text += f"; meanwhile {amount(crossed) if crossed else 'not one byte'} had crossed"
-        text += f" and {amount(gone)} had been thrown away"
+        text += f"; meanwhile {amount(crossed) if crossed else 'no bytes'} had crossed"
+        text += f" and {amount(gone)} had been discarded"
     return tell(last, text + ".", [*ended, *burst])
 
 

@@ -1,8 +1,3 @@
-"""Leases that ran out, nodes declared lost, and who took over.
-
-Owns: sentences about `lease` events and replaced attempts.  Must not know: how leases are kept.
-"""
-
 from __future__ import annotations
 
 from chaos.trace.events import Event, Trace
@@ -11,7 +6,7 @@ from chaos.trace.story.sentence import Told, counted, span, tell
 
 
 def expiries(trace: Trace) -> list[Told]:
-    """A lease's end as the node's own sandboxer saw it, and what it fenced then."""
+    """Describe each lease expiry on a node, and the workloads that its sandboxer fenced."""
     told: list[Told] = []
     for event in trace.kind("lease"):
         if event.f.get("do") != "expire":
@@ -20,14 +15,14 @@ def expiries(trace: Trace) -> list[Told]:
             e for e in trace.kind("run") if e.n == event.n and e.f.get("do") == "fenced" and abs(e.ms - event.ms) < 1000
         ]
         number = event.number("fenced") if event.number("fenced") >= 0 else len(fenced)
-        ended = f"it ended {counted(number, 'workload')} by itself, so that none runs twice"
-        text = f"The lease of {event.n} ran out before it was renewed: {ended if number else 'no workload had to end'}."
+        ended = f"it fenced {counted(number, 'workload')} to prevent a double run"
+        text = f"The lease of {event.n} expired: {ended if number else 'no workload had to be fenced'}."
         told.append(tell(event, text, [event, *fenced]))
     return told
 
 
 def losses(trace: Trace) -> list[Told]:
-    """Nodes that the leader gave up, how long it had not heard them, and those that were removed then."""
+    """Describe the nodes that were declared lost or removed."""
     told: list[Told] = []
     seen: set[tuple[str, int]] = set()
     orders = [e for e in trace.kind("lease") if e.f.get("do") == "lost"]
@@ -37,20 +32,18 @@ def losses(trace: Trace) -> list[Told]:
             continue
         seen.add(key)
         if event.f.get("do") == "removed":
-            told.append(
-                tell(event, f"Node {key[0]} was removed at index {key[1]}, as one that never comes back.", [event])
-            )
+            told.append(tell(event, f"Node {key[0]} was permanently removed at index {key[1]}.", [event]))
             continue
         before = [e for e in orders if e.text("node") == key[0] and e.hlc <= event.hlc]
         text = f"Node {key[0]} was declared lost at index {key[1]}"
         if before and before[-1].number("silent_ms") >= 0:
-            text += f" by {before[-1].n}, which had not heard it for {before[-1].number('silent_ms')} ms"
+            text += f" by {before[-1].n}, which had not heard from it for {before[-1].number('silent_ms')} ms"
         told.append(tell(event, text + ".", [event, *before[-1:]]))
     return told
 
 
 def takeovers(trace: Trace) -> list[Told]:
-    """Attempts that went on elsewhere, node by node: the gap, or the overlap."""
+    """Describe the attempts that were replaced on another node, with the gap or overlap between them."""
     groups: dict[tuple[str, str], list[tuple[Attempt, Attempt]]] = {}
     for older, newer in successions(trace):
         if older.node != newer.node:
@@ -61,13 +54,13 @@ def takeovers(trace: Trace) -> list[Told]:
 def _takeover(node: str, job: str, pairs: list[tuple[Attempt, Attempt]]) -> Told:
     first = pairs[0][1].started
     names = ", ".join(sorted({newer.node for _, newer in pairs}))
-    text = f"{counted(len(pairs), 'allocation')} of {job} went on from {node} to {names}"
+    text = f"{counted(len(pairs), 'allocation')} of {job} moved from {node} to {names}"
     gaps = [gap for older, newer in pairs if (gap := gap_ms(older, newer)) is not None]
     both = sum(overlap_ms(older, newer) for older, newer in pairs)
     if both:
-        text += f"; both ran at once for {both} ms together"
+        text += f"; both ran at once for {both} ms in total"
     elif gaps:
-        text += f", at least {min(gaps)} ms after the old process had ended"
+        text += f", at least {min(gaps)} ms after the old process exited"
     refs: list[Event] = []
     for older, newer in pairs:
         refs += [event for event in (older.ended or older.started, newer.started) if event is not None]

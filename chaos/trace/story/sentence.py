@@ -1,7 +1,4 @@
-"""The sentence, and words that all narrators share.
-
-Owns: shape and phrasing helpers.  Must not know: any kind of event.
-"""
+"""The sentence type and the formatting helpers that all narrators share."""
 
 from __future__ import annotations
 
@@ -16,14 +13,14 @@ REFS_MAX = 40
 
 
 class Sentence(Struct, frozen=True):
-    """One factual sentence and the events (``n/inc/i``) it derives from."""
+    """One factual sentence and the events (``node/incarnation/number``) that support it."""
 
     text: str
     refs: tuple[str, ...]
 
 
 class Told(Struct, frozen=True):
-    """A sentence at its place in the story."""
+    """A sentence with its sort key: the hybrid clock, then `rank` to break ties."""
 
     hlc: int
     rank: int
@@ -31,7 +28,7 @@ class Told(Struct, frozen=True):
 
 
 def tell(at: Event, text: str, events: Iterable[Event], *, rank: int = 0) -> Told:
-    """A sentence told at the time of an event."""
+    """Build a sentence that is placed at the time of event `at` and cites `events`."""
     refs: dict[str, None] = {}
     for event in events:
         if len(refs) < REFS_MAX:
@@ -40,20 +37,20 @@ def tell(at: Event, text: str, events: Iterable[Event], *, rank: int = 0) -> Tol
 
 
 def listed(names: Sequence[str]) -> str:
-    """``a``, ``a and b``, ``a, b and c``."""
+    """Join names: ``a``, ``a and b``, ``a, b and c``."""
     if len(names) <= 1:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
 def span(start: Event, end: Event) -> str:
-    """The time between two events: ``340 ms`` or ``2.3 s``."""
+    """Format the time between two events: ``340 ms`` or ``2.3 s``."""
     ms = max(0, end.ms - start.ms)
     return f"{ms} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
 
 
 def wall_time(event: Event) -> str:
-    """The wall clock of the event's node, to compare with other logs; "" if there is no such time."""
+    """Format the event's wall time in UTC, or return "" if it is out of range."""
     try:
         return f"{datetime.fromtimestamp(event.t, UTC):%Y-%m-%d %H:%M:%S} UTC"
     except (OverflowError, ValueError, OSError):
@@ -61,7 +58,7 @@ def wall_time(event: Event) -> str:
 
 
 def counted(number: int, one: str, many: str = "") -> str:
-    """``1 write``, ``3 writes``, ``no writes``."""
+    """Format a count: ``1 write``, ``3 writes``, ``no writes``."""
     plural = many or one + "s"
     if number == 0:
         return f"no {plural}"
@@ -69,5 +66,5 @@ def counted(number: int, one: str, many: str = "") -> str:
 
 
 def amount(size_bytes: int) -> str:
-    """Bytes, exact while small."""
+    """Format a size: exact below 10 kB, otherwise rounded."""
     return f"{size_bytes} bytes" if size_bytes < 10_000 else f"{size_bytes / 1000:.0f} kB"

@@ -1,7 +1,4 @@
-"""What callers were told, what was placed, what ran, and what ended how.
-
-Owns: sentences about operations, placements and workloads.  Must not know: consensus.
-"""
+"""Narrate client writes, placements, workload exits, lease expiries and node losses."""
 
 from __future__ import annotations
 
@@ -13,15 +10,15 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.story.sentence import Told, counted, listed, span, tell
 
 GAP_MS = 100
-"""A pause shorter than this is not told."""
-ENDED = {"lease": "its node's lease had run out", "timeout": "it had run for as long as it may"}
-"""Reasons of an exit that need more than their own word."""
+"""Write outages shorter than this are not reported."""
+ENDED = {"lease": "its node's lease expired", "timeout": "it exceeded its deadline"}
+"""Descriptions of the exit reasons that are not self-explanatory."""
 AFTER_FAULT_MS = 30_000
-"""A pause that ends later than this after a fault is not blamed on it."""
+"""An outage that ends more than this long after a fault is not attributed to it."""
 
 
 def answers(trace: Trace) -> list[Told]:
-    """How many writes were asked for, and what became of them."""
+    """Summarise the outcomes of all writes."""
     outcome: dict[str, Event] = {}
     asked: dict[str, Event] = {}
     was_unknown: set[str] = set()
@@ -43,12 +40,12 @@ def answers(trace: Trace) -> list[Told]:
     codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.f.get("ph") == "fail")
     refusals = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
     text = (
-        f"{counted(len(asked), 'write')} {'was' if len(asked) == 1 else 'were'} asked for: {kinds['ok']} acknowledged, "
-        f"{kinds['fail']} refused as certainly not done{refusals}, {kinds['info']} left with an unknown outcome"
+        f"{counted(len(asked), 'write')} {'was' if len(asked) == 1 else 'were'} sent: {kinds['ok']} acknowledged, "
+        f"{kinds['fail']} rejected{refusals}, {kinds['info']} with an unknown outcome"
     )
     resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].f.get("ph") == "ok"]
     if resolved:
-        text += f"; of those acknowledged, {len(resolved)} had been unknown to one of their callers at first"
+        text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
     last = max(outcome.values() or asked.values(), key=lambda e: e.hlc)
     shown = [event for event in outcome.values() if event.f.get("ph") != "ok"][:10]
     oks = [event for event in outcome.values() if event.f.get("ph") == "ok"]
@@ -56,7 +53,7 @@ def answers(trace: Trace) -> list[Told]:
 
 
 def pauses(trace: Trace) -> list[Told]:
-    """The longest time around each fault in which writes were asked for and none was acknowledged."""
+    """Describe the longest period after each fault in which writes were sent but none was acknowledged."""
     writes = [e for e in trace.kind("op") if e.f.get("op") in WRITES]
     oks = [e for e in writes if e.f.get("ph") == "ok" and acknowledged_index(e) > 0]
     asked = [e for e in writes if e.f.get("ph") == "invoke"]
@@ -68,16 +65,16 @@ def pauses(trace: Trace) -> list[Told]:
             continue
         begin, end, before, count = gap
         reported.add(end.ref)
-        text = f"For {span(begin, end)} no write was acknowledged, though {counted(count, 'request')} asked for one"
+        text = f"For {span(begin, end)} no write was acknowledged, despite {counted(count, 'request')}"
         if before is not None:
-            text += f"; the last before was {before.text('id')} at index {acknowledged_index(before)}"
+            text += f"; the previous write was {before.text('id')} at index {acknowledged_index(before)}"
         text += f", the next {end.text('id')} at index {acknowledged_index(end)}."
         told.append(tell(end, text, [begin, *([before] if before is not None else []), end]))
     return told
 
 
 def _longest_gap(fault: Event, oks: list[Event], asked: list[Event]) -> tuple[Event, Event, Event | None, int] | None:
-    """(begin, end, last answer before, requests meanwhile): from the first unserved request to the next answer."""
+    """Return the longest outage as (first unserved request, next ack, previous ack, number of requests)."""
     first = bisect_right(oks, fault.hlc, key=lambda e: e.hlc)
     until = bisect_right(oks, fault.hlc + (AFTER_FAULT_MS << 16), key=lambda e: e.hlc)
     best: tuple[Event, Event, Event | None, int] | None = None
@@ -94,7 +91,7 @@ def _longest_gap(fault: Event, oks: list[Event], asked: list[Event]) -> tuple[Ev
 
 
 def cut_off_answers(trace: Trace) -> list[Told]:
-    """What became of writes that a replica was asked for after a scenario had cut it off, before the heal."""
+    """Describe the writes sent to a replica while a scenario had it partitioned."""
     heals = {e.text("id"): e for e in trace.kind("heal")}
     told: list[Told] = []
     for fault in trace.kind("fault"):
@@ -111,7 +108,7 @@ def cut_off_answers(trace: Trace) -> list[Told]:
 
 
 def _cut_span(trace: Trace, fault: Event, heal: Event) -> tuple[Event, Event]:
-    """From the last toxic that the fault put into force to the first that was removed."""
+    """Return the events between which the cut was complete: the last toxic added and the first one removed."""
     prefix = fault.text("id").partition(":")[0] + "_"
     toxics = [e for e in trace.kind("fault", "heal") if str(e.part("by").get("toxic") or "").startswith(prefix)]
     begun = [e for e in toxics if e.k == "fault"]
@@ -131,27 +128,27 @@ def _while_cut_off(trace: Trace, node: str, start: Event, end: Event, when: str)
         return None
     fine = {e.text("id"): e for e in during if e.f.get("ph") == "ok" and e.text("id") in asked}
     text = (
-        f"While {when}, {node} was asked for {counted(len(asked), 'write')} and "
+        f"While {when}, {node} received {counted(len(asked), 'write')} and "
         f"acknowledged {len(fine) or 'none'} of them before the heal."
     )
     return tell(end, text, [start, end, *fine.values(), *asked.values()], rank=-1)
 
 
 def moves(trace: Trace) -> list[Told]:
-    """Who was moved for whom, as the first replica applied it."""
+    """Describe the allocations that were moved to defragment GPUs."""
     told: dict[int, Told] = {}
     for event in trace.kind("preempt"):
         if "moved_to" in event.f:
             text = (
-                f"{', '.join(map(str, event.many('victims')))} was told to move from {event.text('node')} to "
-                f"{event.text('moved_to')}: the GPU request of {event.text('allocation')} fitted nowhere."
+                f"{', '.join(map(str, event.many('victims')))} was moved from {event.text('node')} to "
+                f"{event.text('moved_to')}: the GPU request of {event.text('allocation')} did not fit on any node."
             )
             told.setdefault(event.number("index"), tell(event, text, [event]))
     return list(told.values())
 
 
 def placements(trace: Trace) -> list[Told]:
-    """Where each job's allocations went, one sentence a job; refusals by reason."""
+    """Describe the placements of each job, and the rejected placements by reason."""
     told: list[Told] = []
     bound: dict[str, dict[tuple[int, str], Event]] = {}
     refused: dict[str, dict[tuple[int, str], Event]] = {}
@@ -180,13 +177,15 @@ def placements(trace: Trace) -> list[Told]:
         told.append(tell(first, text, events))
     for why, found in refused.items():
         events = list(found.values())
-        text = f"{counted(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} refused at apply: {why}."
+        text = (
+            f"{counted(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} rejected when applied: {why}."
+        )
         told.append(tell(events[0], text, events))
     return told
 
 
 def workloads(trace: Trace) -> list[Told]:
-    """Workloads killed for memory, adopted ones, and how the others ended."""
+    """Describe OOM kills, adoptions and exits."""
     told: list[Told] = []
     starts: dict[tuple[str, int], Event] = {}
     for event in trace.kind("run"):
@@ -208,7 +207,7 @@ def _is_oom(event: Event) -> bool:
 
 
 def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[Told]:
-    """One sentence an allocation: the first kill, how often in all, and whether it ran again."""
+    """Describe the OOM kills of each allocation, and whether it was restarted."""
     kills: dict[str, dict[int, Event]] = {}
     for event in trace.kind("run"):
         if _is_oom(event):
@@ -219,7 +218,7 @@ def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[Told]:
         first = events[0]
         times = f" {len(events)} times" if len(events) > 1 else ""
         where = listed(sorted({event.n for event in events}))
-        text = f"{allocation} was killed{times} on {where} for passing its memory limit"
+        text = f"{allocation} was killed{times} on {where} for exceeding its memory limit"
         again = [e for (name, _), e in starts.items() if name == allocation and e.hlc > first.hlc]
         if again:
             text += f"; attempt {again[0].number('attempt')} started {span(first, again[0])} after the first kill"
@@ -228,7 +227,7 @@ def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[Told]:
 
 
 def _exits(trace: Trace) -> list[Told]:
-    """How the workloads of each job ended, one sentence a job and reason."""
+    """Describe exits, with one sentence per job and reason."""
     ends: dict[tuple[str, str], dict[tuple[str, int], Event]] = {}
     for event in trace.kind("run"):
         if event.f.get("do") != "exit" or _is_oom(event):

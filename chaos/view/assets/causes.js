@@ -1,6 +1,6 @@
-// What happened before and after an event, in the order of messages (Lamport's "happened before").
-// A replica or agent is taken as one process, in the order of its lane; messages and requests join processes.
-// Callers and the proxy are not: each of their requests and faults stands for itself.
+// The causal past and future of an event (Lamport's "happened before").
+// Each replica or agent counts as one sequential process. Messages and requests order events across processes.
+// Clients and the proxy are not sequential: each of their requests and faults is independent.
 
 class Causes {
   constructor(run) {
@@ -20,7 +20,7 @@ class Causes {
     push(this.before, effect, cause);
   }
 
-  /** A caller's question precedes the replica's receipt of it, the replica's answer the caller's. */
+  /** Order a client's request before the replica receives it, and the replica's response before the client's. */
   #joinOperations() {
     const { run } = this;
     const kind = run.kinds.indexOf('op');
@@ -41,7 +41,7 @@ class Causes {
     }
   }
 
-  /** Both cones of an event: membership, sizes, and how far they reach on each lane. */
+  /** Return the past and future cones of an event: their members, sizes and extent on each lane. */
   of(e) {
     const past = this.#spread(e, -1, this.before);
     const future = this.#spread(e, 1, this.after);

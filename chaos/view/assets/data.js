@@ -1,5 +1,5 @@
-// The run, unpacked: events, messages and bars as typed arrays, and the questions asked of them.
-// Knows the layout that chaos/view/model.py writes (version 1); must not know how anything looks.
+// Decode the run into typed arrays of events, messages and bars, and provide queries over them.
+// The format (version 1) is written by chaos/view/page_data.py.
 
 async function unpack(text) {
   const bytes = Uint8Array.from(atob(text), (c) => c.charCodeAt(0));
@@ -7,7 +7,7 @@ async function unpack(text) {
   return new Response(stream).json();
 }
 
-/** Running sums: the inverse of differences(). */
+/** Return running sums, which undoes delta encoding. */
 function sums(list) {
   const found = new Float64Array(list.length);
   let total = 0;
@@ -15,7 +15,7 @@ function sums(list) {
   return found;
 }
 
-/** First place in sorted `list` whose value is not below `value`. */
+/** Return the first index in sorted `list` whose value is at least `value`. */
 function firstNotBelow(list, value, low = 0, high = list.length) {
   while (low < high) {
     const middle = (low + high) >> 1;
@@ -25,7 +25,7 @@ function firstNotBelow(list, value, low = 0, high = list.length) {
   return low;
 }
 
-/** Spans sorted by start, asked for those that touch an interval. */
+/** Spans sorted by start, for interval queries. */
 class Spans {
   constructor(start, end) {
     this.start = start;
@@ -37,7 +37,7 @@ class Spans {
     }
   }
 
-  /** Calls `visit(i)` for every span that touches [from, to]; returns how many. */
+  /** Call `visit(i)` for every span that overlaps [from, to], and return their number. */
   within(from, to, visit) {
     const last = firstNotBelow(this.start, to + 1e-9);
     let count = 0;
@@ -87,8 +87,8 @@ class Run {
     this.row = new Uint32Array(this.count);
     const rows = new Uint32Array(events.shapes.length);
     for (let e = 0; e < this.count; e++) this.row[e] = rows[this.shape[e]]++;
-    this.i = perLife(events.i, this.life, events.lives.length, 1);
-    this.lc = perLife(events.lc, this.life, events.lives.length, 0);
+    this.i = perIncarnation(events.i, this.life, events.lives.length, 1);
+    this.lc = perIncarnation(events.lc, this.life, events.lives.length, 0);
     this.bands = raw.bands;
     this.story = raw.story;
     this.roles = barsOf(raw.roles);
@@ -130,7 +130,7 @@ class Run {
 
   fields(e) { return this.shapes[this.shape[e]].map((name, at) => [name, this.columns[this.shape[e]][at](this.row[e])]); }
 
-  /** The event of a ref; -1 if the run has none. */
+  /** Return the event with this ref, or -1. */
   find(ref) {
     if (!this.refs) {
       this.refs = new Map();
@@ -140,7 +140,7 @@ class Run {
     return e === undefined ? -1 : e;
   }
 
-  /** Kind, ref and fields as lower-case text, for the search. */
+  /** Return the kind, ref and fields as lower-case text for searching. */
   text(e) {
     this.texts ||= new Array(this.count);
     return (this.texts[e] ||= `${this.name(e)} ${this.ref(e)} ${this.fields(e).map(([k, v]) => `${k}=${plain(v)}`).join(' ')}`.toLowerCase());
@@ -148,10 +148,10 @@ class Run {
 
   hlc(e) { return ((BigInt(this.start + this.ms[e]) << 16n) | BigInt(this.counter[e])).toString(); }
 
-  /** The wall clock of the event's own node, in seconds. */
+  /** Return the wall time on the event's node, in seconds. */
   wall(e) { return this.past[e] === null ? 'out of range' : (((this.start + this.ms[e]) * 1000 + this.past[e]) / 1e6).toFixed(6); }
 
-  /** The same as people write it, to compare with other logs. */
+  /** Return the wall time as a UTC timestamp, for comparing with other logs. */
   utc(e) {
     const at = new Date(Number(this.wall(e)) * 1000);
     return Number.isNaN(at.getTime()) ? 'out of range' : at.toISOString().replace('T', ' ').replace('Z', '');
@@ -166,7 +166,7 @@ function readColumn(raw) {
   return raw.v ? (row) => raw.v[raw.c[row]] : (row) => raw.r[row];
 }
 
-function perLife(list, life, lives, step) {
+function perIncarnation(list, life, lives, step) {
   const found = new Float64Array(list.length);
   const latest = new Float64Array(lives).fill(-step);
   for (let e = 0; e < list.length; e++) found[e] = latest[life[e]] = latest[life[e]] + step + list[e];

@@ -1,4 +1,4 @@
-// Pointer, wheel, touch and keys, turned into actions.  Must not know how anything is drawn.
+// Translate pointer, wheel, touch and keyboard input into actions.
 
 function listen(chart, overview, strip, view, actions) {
   const fingers = new Map();

@@ -1,8 +1,8 @@
-// Where lanes lie: their heights, the line that arrows meet, the rows of their bars.
+// Vertical layout of the lanes: their heights, the baselines that arrows attach to, and the rows of their bars.
 
 const HEAD = 46; // the fault strip and the axis above the lanes, in pixels
-const LEAST = { replica: 74, agent: 46, client: 48, proxy: 36, other: 30 };
-const ROW_MOST = 13;
+const LANE_HEIGHT_MIN = { replica: 74, agent: 46, client: 48, proxy: 36, other: 30 };
+const ROW_MAX = 13;
 
 class Layout {
   constructor(run) {
@@ -11,7 +11,7 @@ class Layout {
     this.total = 0;
   }
 
-  /** Divide `height` pixels; lanes that do not fit are scrolled to. */
+  /** Divide `height` pixels among the lanes. Lanes that do not fit can be scrolled to. */
   fit(height) {
     const room = height - HEAD - 8;
     const wanted = this.run.lanes.map((lane, l) => this.#wanted(lane.kind, this.rows(l)));
@@ -35,20 +35,20 @@ class Layout {
     this.total = top;
   }
 
-  #wanted(kind, rows) { return Math.max(LEAST[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * 4); }
+  #wanted(kind, rows) { return Math.max(LANE_HEIGHT_MIN[kind], (kind === 'agent' ? 28 : 14) + Math.min(rows, 12) * 4); }
 
   rows(lane) {
     const { workloads, operations, toxics } = this.run;
     return Math.max(workloads.rows[lane] || 0, operations.rows[lane] || 0, toxics.rows[lane] || 0);
   }
 
-  /** Divide each lane among the rows that bars in view use, so few bars are tall ones. */
+  /** Divide each lane among the rows that are in view, so that fewer rows give taller bars. */
   rowsFor(used) {
     this.lanes.forEach((box, l) => {
-      box.row = Math.min(ROW_MOST, (box.top + box.height - 5 - box.base) / Math.max(used[l], 1));
+      box.row = Math.min(ROW_MAX, (box.top + box.height - 5 - box.base) / Math.max(used[l], 1));
     });
   }
 
-  /** The lane at a height of the screen; -1 between and beyond. */
+  /** Return the lane at a screen y coordinate, or -1. */
   at(y) { return this.lanes.findIndex((box) => y >= box.top && y < box.top + box.height); }
 }

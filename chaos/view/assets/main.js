@@ -1,4 +1,4 @@
-// Start, state and actions: binds run, view, painters, panel and input together.
+// Entry point: holds the page state and connects the data, view, painters, panel and input.
 
 async function open() {
   const began = performance.now();
@@ -6,7 +6,7 @@ async function open() {
   try {
     run = new Run(await unpack($('data').textContent));
   } catch (error) {
-    $('status').textContent = `This page's data cannot be read: ${error.message}. A browser of 2023 or later is needed.`;
+    $('status').textContent = `This page's data cannot be read: ${error.message}. It needs a browser from 2023 or later.`;
     throw error;
   }
   const state = { picked: -1, cone: null, hits: null, hit: -1, query: '', lost: true, classes: run.messages.classes.map(() => true) };
@@ -44,7 +44,7 @@ async function open() {
     moved();
   }
 
-  /** Bring an event into sight without changing the zoom, unless that would hide all detail. */
+  /** Scroll an event into view. Zoom in only if no detail would be visible otherwise. */
   function show(e) {
     const x = view.x(run.x[e]);
     if (x < GUTTER + 40 || x > view.width - 60) view.centre(run.x[e]);
@@ -57,7 +57,7 @@ async function open() {
     return list[causes.position[e] + step] ?? -1;
   }
 
-  /** Show the events of a sentence, with some room around them. */
+  /** Show the events that a sentence cites, with a margin around them. */
   function tell(sentence) {
     const places = sentence.refs.map((e) => run.x[e]);
     if (sentence.timed || !places.length) places.push(sentence.x);
@@ -92,7 +92,7 @@ async function open() {
     pick(state.hits[state.hit], true);
   }
 
-  /** The other end of the picked message, else the next leader. */
+  /** Go to the other end of the selected message, or else to the next leader. */
   function follow(step) {
     const joined = state.picked < 0 ? [] : (step < 0 ? causes.before : causes.after).get(state.picked) || [];
     if (joined.length) { pick(joined[0], true); return; }
@@ -152,7 +152,7 @@ async function open() {
     $('chart').classList.toggle('over', e >= 0);
     tip.hidden = e < 0 && !lane;
     if (tip.hidden) return;
-    tip.textContent = lane ? lane.name : `${saying(run, e)}\n${(run.x[e] / 1e6).toFixed(6)} s · ${run.ref(e)}`;
+    tip.textContent = lane ? lane.name : `${describeEvent(run, e)}\n${(run.x[e] / 1e6).toFixed(6)} s · ${run.ref(e)}`;
     const top = $('chart').offsetTop + y;
     tip.style.left = `${Math.max(4, Math.min(x + 14, view.width - tip.offsetWidth - 6))}px`;
     tip.style.top = `${top + 18 + tip.offsetHeight > $('stage').clientHeight ? top - tip.offsetHeight - 12 : top + 18}px`;
@@ -191,10 +191,10 @@ async function open() {
 
   function legend() {
     const used = new Set(run.messages.class);
-    const items = run.messages.classes.flatMap((name, c) => (used.has(c) ? [toggle(CLASS_WORDS[name], (g) => stroke(g, CLASS_COLOURS[name]), state.classes[c], () => { state.classes[c] = !state.classes[c]; legend(); moved(); })] : []));
+    const items = run.messages.classes.flatMap((name, c) => (used.has(c) ? [toggle(CLASS_LABELS[name], (g) => stroke(g, CLASS_COLOURS[name]), state.classes[c], () => { state.classes[c] = !state.classes[c]; legend(); moved(); })] : []));
     const { dropped, unseen } = run.summary;
-    if (dropped + unseen) items.push(toggle(`lost (${dropped} dropped, ${unseen} not seen to arrive)`, stubIcon, state.lost, () => { state.lost = !state.lost; legend(); moved(); }));
-    for (const [text, paint] of signs(run)) items.push(element('span', {}, icon(paint), text));
+    if (dropped + unseen) items.push(toggle(`lost (${dropped} dropped, ${unseen} never received)`, stubIcon, state.lost, () => { state.lost = !state.lost; legend(); moved(); }));
+    for (const [text, paint] of legendEntries(run)) items.push(element('span', {}, icon(paint), text));
     $('legend').replaceChildren(...items);
   }
 
@@ -220,7 +220,7 @@ async function open() {
   window.addEventListener('hashchange', load);
   window.addEventListener('beforeprint', measure);
   window.addEventListener('afterprint', measure);
-  // figures and the view for tests and for measuring; nothing here changes the page but through the same actions
+  // Expose statistics and the view to tests and benchmarks. They change the page only through the normal actions.
   window.skerry = { run, view, state, layout, picker, figures: painter.figures, actions, draw, loaded_ms: performance.now() - began };
   document.documentElement.dataset.ready = 'yes';
 }
@@ -270,21 +270,21 @@ function stubIcon(g) {
   g.stroke();
 }
 
-/** The signs this run has, in words. */
-function signs(run) {
+/** Return the legend entries that apply to this run. */
+function legendEntries(run) {
   const box = (colour, y, height) => (g) => { g.fillStyle = colour; g.fillRect(0, y, 20, height); };
   const has = (kind) => run.kinds.includes(kind);
   const found = [];
   if (run.roles.count) found.push(['leader, colour = term', box(termColour(2), 1, 10)]);
   if (has('commit')) found.push(['commit', (g) => { g.fillStyle = '#0b6e4f'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 11); g.lineTo(5, 11); g.fill(); }]);
-  if (has('lease')) found.push(['lease granted', (g) => { g.fillStyle = '#8a6116'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 6); g.lineTo(10, 11); g.lineTo(5, 6); g.fill(); }], ['lease over', (g) => { g.strokeStyle = BAD; g.lineWidth = 1.5; g.beginPath(); g.moveTo(10, 1.5); g.lineTo(14.5, 6); g.lineTo(10, 10.5); g.lineTo(5.5, 6); g.closePath(); g.stroke(); }]);
+  if (has('lease')) found.push(['lease granted', (g) => { g.fillStyle = '#8a6116'; g.beginPath(); g.moveTo(10, 1); g.lineTo(15, 6); g.lineTo(10, 11); g.lineTo(5, 6); g.fill(); }], ['lease expired', (g) => { g.strokeStyle = BAD; g.lineWidth = 1.5; g.beginPath(); g.moveTo(10, 1.5); g.lineTo(14.5, 6); g.lineTo(10, 10.5); g.lineTo(5.5, 6); g.closePath(); g.stroke(); }]);
   if (has('place')) found.push(['placement decided', (g) => { g.fillStyle = '#0072b2'; g.fillRect(6, 2, 8, 8); }]);
   if (run.workloads.count) found.push(['workload', box(RUN_COLOURS.running, 3, 6)]);
   const ends = new Set(Array.from({ length: run.workloads.count }, (_, b) => run.workloads.what(b)));
-  for (const [text, ...ways] of [['ended well', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], ['fenced', 'fenced', 'lease'], ['lost', 'lost']]) {
+  for (const [text, ...ways] of [['succeeded', 'ok'], ['stopped', 'stopped'], ['failed', 'failed', 'oom', 'timeout'], ['fenced', 'fenced', 'lease'], ['lost', 'lost']]) {
     if (ways.some((way) => ends.has(way))) found.push([text, box(RUN_COLOURS[ways[0]], 3, 6)]);
   }
-  if (run.operations.count) found.push(['write acknowledged', box(OP_COLOURS.acked, 3, 6)], ['refused', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
+  if (run.operations.count) found.push(['write acknowledged', box(OP_COLOURS.acked, 3, 6)], ['rejected', (g) => { g.strokeStyle = OP_COLOURS.refused; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); }], ['unknown', (g) => { g.strokeStyle = OP_COLOURS.unknown; g.lineWidth = 1.5; g.strokeRect(1, 3, 18, 6); g.fillStyle = OP_COLOURS.unknown; g.fillRect(2, 5.4, 16, 1.2); }]);
   if (run.absences.count) found.push(['down', (g) => { g.fillStyle = '#5a687640'; g.fillRect(0, 0, 20, 12); g.strokeStyle = '#1c273366'; g.beginPath(); for (let x = -6; x < 20; x += 6) { g.moveTo(x, 12); g.lineTo(x + 12, 0); } g.stroke(); }]);
   if (run.bands.some((band) => band.sides.length)) found.push(['sides of a partition', (g) => { g.fillStyle = SIDES[1]; g.fillRect(0, 0, 10, 12); g.fillStyle = SIDES[0]; g.fillRect(10, 0, 10, 12); }]);
   return found;

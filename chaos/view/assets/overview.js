@@ -1,4 +1,4 @@
-// The whole run in a strip: who led, what was broken, how much was said, what was lost; and where the view is.
+// The overview strip: leaders, faults, message volume and losses for the whole run, and the visible range.
 
 class Overview {
   constructor(canvas, run, view, state) {
@@ -42,7 +42,7 @@ class Overview {
     g.strokeRect(left, 1, Math.max(right - left, 3), this.height - 3);
   }
 
-  /** Everything that does not change with the view, once. */
+  /** Draw the parts that do not depend on the view, once. */
   #paint() {
     this.picture = document.createElement('canvas');
     this.picture.width = this.canvas.width;

@@ -1,5 +1,5 @@
-// Colours, text and the frame: grounds, faults, axis.  Colours come from palettes that people with any
-// colour vision can tell apart, and every meaning has a shape or a word besides its colour.
+// Colours, text, backgrounds, faults and the time axis. The palettes are safe for colour-blind readers,
+// and every meaning also has a shape or a label.
 
 const INK = '#1c2733';
 const SOFT = '#5a6876';
@@ -10,7 +10,7 @@ const FUTURE = '#b85c00';
 const FONT = 'system-ui, -apple-system, "Segoe UI", "DejaVu Sans", sans-serif';
 const TERMS = ['#0067a3', '#b56a00', '#007a5a', '#a84f84', '#2b7fae', '#bd4a00', '#6656a6', '#6f6f00'];
 const CLASS_COLOURS = { election: '#7b3fa0', replication: '#51677b', call: '#0b8686', session: '#8a6116', snapshot: '#b0307f', membership: '#2f62c9', other: '#6b6b6b' };
-const CLASS_WORDS = { election: 'votes', replication: 'appends', call: 'calls', session: 'agent sessions', snapshot: 'snapshots', membership: 'membership', other: 'other messages' };
+const CLASS_LABELS = { election: 'votes', replication: 'appends', call: 'calls', session: 'agent sessions', snapshot: 'snapshots', membership: 'membership', other: 'other messages' };
 const SIDES = ['#dcebf8', '#fbe8c8', '#e4f1dc', '#f1e3f3']; // the largest side, then the others
 const RUN_COLOURS = { running: '#2f78b7', ok: '#5e9c7c', stopped: '#6f9fc8', failed: BAD, oom: BAD, timeout: BAD, lost: '#c9822b', fenced: '#6a3d9a', lease: '#6a3d9a' };
 const OP_COLOURS = { acked: '#3c8f6d', refused: '#c9822b', unknown: '#6a3d9a' };
@@ -28,7 +28,7 @@ class Painter {
     this.figures = { frames: 0, longest: 0, last: 0, arrows: 0, mode: '' };
   }
 
-  /** The canvas takes the size its style gives it; false if that is nothing. */
+  /** Resize the canvas to its CSS size. Return false if that is zero. */
   measure() {
     const { clientWidth: width, clientHeight: height } = this.canvas;
     if (!width || !height) return false;
@@ -37,7 +37,7 @@ class Painter {
     this.canvas.height = Math.round(height * ratio);
     this.ratio = ratio;
     const names = Math.max(0, ...this.run.lanes.map((lane) => this.wide(lane.name, 13, 650)));
-    this.view.resize(width, height, Math.round(Math.max(GUTTER_LEAST, Math.min(names + 20, width / 5))));
+    this.view.resize(width, height, Math.round(Math.max(GUTTER_MIN, Math.min(names + 20, width / 5))));
     this.layout.fit(height);
     return true;
   }
@@ -71,7 +71,7 @@ class Painter {
     this.names();
     g.restore();
     this.head();
-    if (!this.run.count) this.words('The trace holds no events.', view.width / 2, view.height / 2, { align: 'center', colour: SOFT, size: 14 });
+    if (!this.run.count) this.words('The trace has no events.', view.width / 2, view.height / 2, { align: 'center', colour: SOFT, size: 14 });
     this.edges();
     const took = performance.now() - began;
     Object.assign(this.figures, { frames: this.figures.frames + 1, last: took, longest: Math.max(this.figures.longest, took) });
@@ -97,7 +97,7 @@ class Painter {
     return this.g.measureText(text).width;
   }
 
-  /** `text`, or as much of it as fits into `room` pixels; "" if hardly any does. */
+  /** Truncate `text` to `room` pixels. Return "" if almost nothing fits. */
   fitted(text, room, size = 11, weight = 400) {
     if (room < 14) return '';
     if (this.wide(text, size, weight) <= room) return text;
@@ -111,7 +111,7 @@ class Painter {
     return low < 2 ? '' : `${text.slice(0, low)}…`;
   }
 
-  /** [left, right] of a span on the screen, cut to the canvas; null outside. */
+  /** Return the screen [left, right] of a span, clipped to the canvas, or null if it is not visible. */
   extent(start, end, least = 0) {
     const { view } = this;
     const left = view.x(start);
@@ -135,7 +135,7 @@ class Painter {
   sides() {
     const { g, layout, run } = this;
     const shown = run.bands.flatMap((band) => { const found = this.extent(band.start, band.end, 2); return found ? [[band, ...found]] : []; });
-    for (const largest of [true, false]) { // of partitions at the same time the smaller sides are what tells
+    for (const largest of [true, false]) { // draw the smaller sides last, so that concurrent partitions stay visible
       for (const [band, left, right] of shown) {
         band.sides.forEach((side, number) => {
           const tint = band.tints[number];
@@ -157,13 +157,13 @@ class Painter {
     });
   }
 
-  /** Links cut or disturbed one by one: a tie between the two lanes at both ends of the fault. */
+  /** Draw each cut or degraded link as a connector between its lanes, at both ends of the fault. */
   links(band, left, right) {
     const { g, layout } = this;
     const lines = band.links.flat().map((l) => layout.lanes[l].line);
     g.fillStyle = band.cut ? '#b3123a0c' : '#8a61160f';
     g.fillRect(left, Math.min(...lines), right - left, Math.max(...lines) - Math.min(...lines));
-    if (!band.cut && band.links.length > 8) return; // a whole machine's: the ground says enough
+    if (!band.cut && band.links.length > 8) return; // a whole machine is affected, which the background already shows
     band.links.slice(0, 24).forEach(([from, to], number) => {
       const x = left + 4 + number * 9;
       if (x > right) return;
@@ -222,7 +222,7 @@ class Painter {
     for (const us of ticks(view.first, view.last, view.scale, 90).at) g.fillRect(Math.round(view.x(us)), HEAD, 1, layout.total - HEAD);
   }
 
-  /** How far past and future reach on every lane. */
+  /** Draw the extent of the past and future cones on every lane. */
   cones() {
     const { g, view, layout, state } = this;
     if (!state.cone) return;
@@ -305,7 +305,7 @@ class Painter {
     this.faults.forEach((fault) => this.fault(fault));
   }
 
-  /** One bar of the fault strip; its words may run on to the next fault. */
+  /** Draw one bar of the fault strip. Its label may extend to the next fault. */
   fault({ start, end, text, colour, row, next }) {
     const { g, view } = this;
     const found = this.extent(start, end, 2);
@@ -318,7 +318,7 @@ class Painter {
     this.words(this.fitted(text, room, 11, 600), left, 20, { colour, weight: 600 });
   }
 
-  /** Fades where lanes go on beyond the edge. */
+  /** Fade the edges where more lanes can be scrolled to. */
   edges() {
     const { g, view, layout } = this;
     const below = layout.total - view.scroll - view.height;
@@ -331,7 +331,7 @@ class Painter {
   }
 }
 
-/** All faults in the order of time, those of one time in different rows; past the last row they share it. */
+/** Return all faults in time order, with concurrent ones in different rows. Overflow shares the last row. */
 function faultsOf(run) {
   const faults = run.bands.map((band) => ({ start: band.start, end: band.end, event: band.first, text: band.label, colour: band.cut ? BAD : '#8a6116' }));
   const { absences } = run;

@@ -1,5 +1,5 @@
-// What lasts, on its lane: role and term of replicas, workloads of agents, operations of callers, toxics;
-// and single events as marks: commits, votes, placements, connections lost, violated invariants.
+// Draw the contents of the lanes. Bars show roles and terms, workloads, client operations and toxics.
+// Marks show single events: commits, votes, placements, lost connections and violated invariants.
 
 const THICK = { leader: 16, candidate: 9, 'pre-candidate': 7, follower: 4, learner: 4, starting: 2 };
 
@@ -40,7 +40,7 @@ function paintRoles(p) {
   });
 }
 
-/** Written last, so that nothing crosses the words. */
+/** Draw the role labels last, so that nothing covers them. */
 function paintRoleNames(p) {
   const { g, run, layout } = p;
   const { roles } = run;
@@ -71,7 +71,7 @@ function paintRoleNames(p) {
   });
 }
 
-/** How many rows the bars in view need decides how tall they are. */
+/** Set the bar height from the number of rows in view. */
 function divideRows(p) {
   const used = p.run.lanes.map(() => 1);
   for (const bars of [p.run.workloads, p.run.operations, p.run.toxics]) {
@@ -80,7 +80,7 @@ function divideRows(p) {
   p.layout.rowsFor(used);
 }
 
-/** Bars in the rows of their lanes; where many share a pixel one is drawn. */
+/** Draw bars in their rows. Of several that share a pixel, only one is drawn. */
 function paintBars(p, bars, colours, otherwise) {
   const { g, view, layout, state } = p;
   const reached = new Map();
@@ -120,7 +120,7 @@ function paintBars(p, bars, colours, otherwise) {
 
 function inCone(cone, e) { return e >= 0 && (cone.past.member[e] || cone.future.member[e]); }
 
-// kind → how it is marked; `gap`: at most one mark in so many pixels
+// How each event kind is marked. `gap` is the minimum distance between two marks, in pixels.
 const MARKS = {
   commit: { gap: 9, at: 13, draw: markCommit },
   vote: { gap: 6, at: -25, draw: markVote },
@@ -151,7 +151,7 @@ function paintMarks(p) {
   }
 }
 
-/** The events of each marked kind by lane; made once. */
+/** Return the marked events by kind and lane (cached). */
 function marksByLane(run) {
   if (run.marks) return;
   run.marks = {};
@@ -232,7 +232,7 @@ function markConnection(p, x, y) {
 
 function markViolation(p, x, y) { p.words('!', x, y, { colour: BAD, size: 15, weight: 800, align: 'center', halo: '#fff' }); }
 
-/** A full diamond where a lease begins, an open one where it ends or is refused. */
+/** Draw a filled diamond for a granted lease, and an open one for an expired or rejected lease. */
 function markLease(p, x, y, e) {
   const { g } = p;
   g.beginPath();

@@ -1,11 +1,11 @@
-// Messages: arrows while they can be told apart, density strips on the lanes when they cannot.
-// A message that never arrived is a stub with a cross, whatever the zoom allows to show of the rest.
+// Draw messages as arrows, or as density strips on the lanes when there are too many.
+// A message that never arrived is drawn as a stub with a cross at every zoom level.
 
-const ARROWS_MOST = 1600;
-const STUBS_MOST = 700;
-const NAMED_MOST = 60;
+const ARROWS_MAX = 1600;
+const STUBS_MAX = 700;
+const LABELS_MAX = 60;
 
-/** Draws the messages in view; returns how many as arrows. */
+/** Draw the messages in view, and return how many were drawn as arrows. */
 function paintMessages(p) {
   const { run, view, state } = p;
   const { messages } = run;
@@ -17,7 +17,7 @@ function paintMessages(p) {
     if (messages.received[m] < 0) { if (state.lost) lost.push(m); } else if (messages.from[m] !== messages.to[m]) shown.push(m);
     else hidden++;
   });
-  const dense = shown.length > ARROWS_MOST;
+  const dense = shown.length > ARROWS_MAX;
   p.figures.mode = dense ? 'density' : 'arrows';
   p.figures.inView = shown.length + lost.length + hidden;
   let arrows = shown;
@@ -25,12 +25,12 @@ function paintMessages(p) {
     paintDensity(p);
     const election = messages.classes.indexOf('election');
     const rare = shown.filter((m) => messages.class[m] === election);
-    arrows = rare.length <= ARROWS_MOST / 2 ? rare : [];
-    if (state.cone) arrows = arrows.concat(thinned(shown.filter((m) => inPast(state.cone, run, m) || inFuture(state.cone, run, m)), ARROWS_MOST / 2));
+    arrows = rare.length <= ARROWS_MAX / 2 ? rare : [];
+    if (state.cone) arrows = arrows.concat(thinned(shown.filter((m) => inPast(state.cone, run, m) || inFuture(state.cone, run, m)), ARROWS_MAX / 2));
   }
   paintArrows(p, arrows);
   paintStubs(p, lost);
-  if (arrows.length + lost.length <= NAMED_MOST) nameMessages(p, [...lost, ...arrows]);
+  if (arrows.length + lost.length <= LABELS_MAX) nameMessages(p, [...lost, ...arrows]);
   return arrows.length;
 }
 
@@ -43,7 +43,7 @@ function thinned(list, most) {
 function inPast(cone, run, m) { return cone.past.member[run.messages.received[m]] === 1; }
 function inFuture(cone, run, m) { return cone.future.member[run.messages.sent[m]] === 1; }
 
-/** Arrows by style, one path each. */
+/** Draw the arrows, with one path per style. */
 function paintArrows(p, list) {
   const { g, run, state } = p;
   const { messages } = run;
@@ -69,7 +69,7 @@ function paintArrows(p, list) {
   g.globalAlpha = 1;
 }
 
-/** What each message is, beside its arrow's first third or its cross, wherever no other name stands. */
+/** Label each message with its type, beside its arrow or cross, unless another label is in the way. */
 function nameMessages(p, list) {
   const { messages } = p.run;
   const taken = [];
@@ -104,12 +104,12 @@ function arrow(p, path, m, head) {
   }
 }
 
-/** Lost messages: towards their lane, but a third of the way; at most one in a few pixels a pair of lanes. */
+/** Draw lost messages a third of the way to their destination, thinned out per pair of lanes. */
 function paintStubs(p, lost) {
   const { g, run, state } = p;
   const { messages } = run;
   const free = new Map();
-  const gap = lost.length > STUBS_MOST ? 7 : 3;
+  const gap = lost.length > STUBS_MAX ? 7 : 3;
   for (const m of lost) {
     const [x, from, to] = stub(p, m);
     const pair = messages.from[m] * 4096 + messages.to[m] + 1;
@@ -129,7 +129,7 @@ function paintStubs(p, lost) {
   }
 }
 
-/** [x, from y, to y] of a message that never arrived. */
+/** Return [x, from y, to y] for a message that never arrived. */
 function stub(p, m) {
   const { run, view, layout } = p;
   const { messages } = run;
@@ -139,7 +139,7 @@ function stub(p, m) {
   return [view.x(messages.start[m]), from, from + reach];
 }
 
-/** How many messages leave and reach a lane, in bins of three pixels, as a strip on both sides of its line. */
+/** Draw each lane's sent and received message counts, in bins of three pixels, on either side of its baseline. */
 function paintDensity(p) {
   const { g, run, view, layout, state } = p;
   const key = state.classes.join();

@@ -1,8 +1,8 @@
-// The side panel: the story, the picked event, what was found.  Puts text into the page as text, never as markup.
+// The side panel: summary, selected event and search results. Trace content is inserted as text, never as markup.
 
 const $ = (id) => document.getElementById(id);
 
-/** An element with text or children; attributes never carry script. */
+/** Create an element with text or children. Attributes never contain script. */
 function element(name, attributes = {}, ...children) {
   const made = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) made.setAttribute(key, value);
@@ -43,18 +43,18 @@ class Panel {
   story() {
     const list = element('ol', { class: 'story' });
     const violated = (sentence) => sentence.text.startsWith('VIOLATED');
-    for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // what is wrong comes first
-      const tone = violated(sentence) ? 'bad' : sentence.text.startsWith('Nothing acknowledged was lost') ? 'good' : '';
+    for (const sentence of [...this.run.story].sort((a, b) => violated(b) - violated(a))) { // violations first
+      const tone = violated(sentence) ? 'bad' : sentence.text.startsWith('No acknowledged write was lost') ? 'good' : '';
       const button = element('button', { type: 'button' }, element('time', {}, sentence.timed ? (sentence.x / 1e6).toFixed(3) : ''), element('span', { class: tone }, sentence.text));
       button.onclick = () => this.actions.tell(sentence);
       const item = element('li', {}, button);
       sentence.item = item;
       list.append(item);
     }
-    $('pane-story').replaceChildren(this.run.story.length ? list : element('p', { class: 'empty' }, 'The trace holds nothing to tell.'));
+    $('pane-story').replaceChildren(this.run.story.length ? list : element('p', { class: 'empty' }, 'The trace has nothing to summarise.'));
   }
 
-  /** Mark the sentence that was chosen. */
+  /** Highlight the selected sentence. */
   here(sentence) {
     for (const each of this.run.story) each.item.classList.toggle('here', each === sentence);
     if (sentence) sentence.item.scrollIntoView({ block: 'nearest' });
@@ -63,7 +63,7 @@ class Panel {
   event(cone) {
     const pane = $('pane-event');
     if (!cone) {
-      pane.replaceChildren(element('p', { class: 'empty' }, 'Pick an event: click it in the diagram, or press Enter for the one nearest the middle. Its fields, its causes and its effects appear here.'));
+      pane.replaceChildren(element('p', { class: 'empty' }, 'Click an event in the diagram, or press Enter to select the one nearest the centre. Its fields, causes and effects appear here.'));
       return;
     }
     const { run } = this;
@@ -73,24 +73,24 @@ class Panel {
     for (const [name, value] of rows) table.append(element('tr', {}, element('th', { scope: 'row' }, name), element('td', {}, shown(value))));
     const cones = element('p', { class: 'cone' }, element('b', { class: 'past' }, `${cone.past.size.toLocaleString('en')} before`), ' · ',
       element('b', { class: 'future' }, `${cone.future.size.toLocaleString('en')} after`), ` of ${counted(run.count - 1, 'event')}`);
-    pane.replaceChildren(element('div', { class: 'event' }, element('h2', {}, saying(run, e)), element('p', { class: 'ref', title: 'The name of this event' }, run.ref(e)),
-      this.#ways(e), cones, table));
+    pane.replaceChildren(element('div', { class: 'event' }, element('h2', {}, describeEvent(run, e)), element('p', { class: 'ref', title: 'Event ID' }, run.ref(e)),
+      this.#links(e), cones, table));
   }
 
-  /** Buttons to the other ends of messages and the neighbours on the lane. */
-  #ways(e) {
+  /** Build buttons that go to causes, effects and the neighbouring events on the lane. */
+  #links(e) {
     const { actions } = this;
     const row = element('div', { class: 'row' });
-    const way = (text, to) => {
+    const link = (text, to) => {
       if (to === undefined || to < 0) return;
       const button = element('button', { type: 'button' }, text);
       button.onclick = () => actions.pick(to, true);
       row.append(button);
     };
-    way('‹ before', actions.neighbour(e, -1));
-    way('after ›', actions.neighbour(e, 1));
-    for (const cause of actions.causes(e)) way(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
-    for (const effect of actions.effects(e).slice(0, 6)) way(`↘ ${this.run.node(effect)} ${this.run.name(effect)}`, effect);
+    link('‹ before', actions.neighbour(e, -1));
+    link('after ›', actions.neighbour(e, 1));
+    for (const cause of actions.causes(e)) link(`↖ ${this.run.node(cause)} ${this.run.name(cause)}`, cause);
+    for (const effect of actions.effects(e).slice(0, 6)) link(`↘ ${this.run.node(effect)} ${this.run.name(effect)}`, effect);
     const share = element('button', { type: 'button' }, 'Copy link');
     share.onclick = () => actions.share(share);
     row.append(share);
@@ -100,12 +100,12 @@ class Panel {
   found(query, hits, more = 0) {
     const list = element('ol', { class: 'hits' });
     for (const e of hits.slice(0, 300)) {
-      const button = element('button', { type: 'button' }, element('time', {}, (this.run.x[e] / 1e6).toFixed(3)), marked(saying(this.run, e), query));
+      const button = element('button', { type: 'button' }, element('time', {}, (this.run.x[e] / 1e6).toFixed(3)), marked(describeEvent(this.run, e), query));
       button.onclick = () => this.actions.pick(e, true);
       list.append(element('li', {}, button));
     }
     const total = hits.length + more;
-    const head = query ? `${counted(total, 'event')} with “${query}”${total > 300 ? '; the first 300' : ''}` : 'Type a ref (node/incarnation/number) or any text above: a job, a term=4, a code.';
+    const head = query ? `${counted(total, 'event')} with “${query}”${total > 300 ? '; the first 300' : ''}` : 'Type a ref (node/incarnation/number) or any text above, such as a job name, term=4 or an error code.';
     $('pane-found').replaceChildren(element('p', { class: 'empty' }, head), list);
   }
 }

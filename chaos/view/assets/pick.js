@@ -1,9 +1,9 @@
-// What lies under the pointer: an event, a bar, a message or a fault; and what to say about it.
+// Hit testing: find and describe the event, bar, message or fault under the pointer.
 
 class Picker {
   constructor(run, view, layout, state, painter) { Object.assign(this, { run, view, layout, state, painter }); }
 
-  /** The event at a point of the chart; -1 if none is near. */
+  /** Return the event at a point of the chart, or -1 if none is near. */
   at(x, y) {
     if (x < GUTTER || y < HEAD) return y < HEAD && x >= GUTTER ? this.#fault(x, y) : -1;
     const height = y + this.view.scroll;
@@ -64,7 +64,7 @@ class Picker {
     return best;
   }
 
-  /** The fault of the strip whose bar is nearest. */
+  /** Return the nearest fault in the fault strip. */
   #fault(x, y) {
     const us = this.view.us(x);
     const margin = 3 * this.view.scale;
@@ -75,7 +75,7 @@ class Picker {
   }
 }
 
-/** Rare kinds win over frequent ones at the same place. */
+/** Prefer rare event kinds to frequent ones at the same position. */
 function weight(kind) {
   return { role: 0, vote: 0, fault: 0, heal: 0, inv: 0, lease: 0, run: 0.5, commit: 1, place: 1, op: 1, drop: 1, send: 2, recv: 2 }[kind] ?? 1.5;
 }
@@ -86,8 +86,8 @@ function distance(x, y, x1, y1, x2, y2) {
   return Math.hypot(x - x1 - along * dx, y - y1 - along * dy);
 }
 
-/** One line about an event. */
-function saying(run, e) {
+/** Describe an event in one line. */
+function describeEvent(run, e) {
   const f = (name) => { const value = run.field(e, name); return value === undefined || value === null ? '' : plain(value); };
   const words = {
     send: () => `sends ${f('type')} to ${f('to')}`,
@@ -98,7 +98,7 @@ function saying(run, e) {
     append: () => `has ${f('first')}–${f('index')} on disk`,
     commit: () => `commits ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
     apply: () => `applies ${f('first') === f('index') ? f('index') : `${f('first')}–${f('index')}`}`,
-    op: () => `${f('op')} ${f('key')}: ${{ invoke: 'asked', ok: 'acknowledged', fail: `refused ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] || f('ph')}`,
+    op: () => `${f('op')} ${f('key')}: ${{ invoke: 'sent', ok: 'acknowledged', fail: `rejected ${f('code')}`, info: `unknown ${f('code')}` }[f('ph')] || f('ph')}`,
     place: () => `${f('do')} ${f('allocation')} on ${f('node')}${f('by') && `, decided by ${f('by')}`}`,
     run: () => `${f('do')} ${f('allocation')} (attempt ${f('attempt')})`,
     job: () => `${f('do')} ${f('job')}`,

@@ -1,7 +1,7 @@
-// Time on the screen: what is in view, how time is written, where ticks stand.
+// The time scale: the visible range, time formatting and tick positions.
 
-const GUTTER_LEAST = 74;
-let GUTTER = GUTTER_LEAST; // width of the lanes' names, in pixels: more where they are long and there is room
+const GUTTER_MIN = 74;
+let GUTTER = GUTTER_MIN; // width of the lane names in pixels; grows for long names if there is space
 
 class View {
   constructor(end) {
@@ -43,7 +43,7 @@ class View {
     this.clamp();
   }
 
-  /** Keep something of the run in sight. */
+  /** Keep part of the run in view. */
   clamp() {
     const width = this.span * this.scale;
     this.first = Math.min(Math.max(this.first, -width * 0.6), this.end - width * 0.4);
@@ -61,7 +61,7 @@ class View {
 const STEPS = [1, 2, 5].flatMap((n) => [0, 1, 2, 3, 4, 5].map((e) => n * 10 ** e)).sort((a, b) => a - b)
   .concat([1e6, 2e6, 5e6, 10e6, 15e6, 30e6, 60e6, 120e6, 300e6, 600e6, 1800e6, 3600e6, 14400e6, 86400e6]);
 
-/** Ticks at round times, at least `gap` pixels apart. */
+/** Return ticks at round times, at least `gap` pixels apart. */
 function ticks(first, last, scale, gap) {
   let step = STEPS.find((each) => each / scale >= gap);
   if (!step) step = 86400e6 * Math.ceil((gap * scale) / 86400e6);
@@ -70,7 +70,7 @@ function ticks(first, last, scale, gap) {
   return { step, at: found };
 }
 
-/** A time of the run, as exact as `step` needs. */
+/** Format a time with the precision that `step` needs. */
 function clock(us, step = 1000) {
   const digits = step >= 1e6 ? 0 : step >= 1e5 ? 1 : step >= 1e4 ? 2 : step >= 1e3 ? 3 : step >= 100 ? 4 : step >= 10 ? 5 : 6;
   if (us < 120e6 || digits > 0) return `${(us / 1e6).toFixed(digits)} s`;

@@ -131,7 +131,7 @@ class Conformance(unittest.TestCase):
 
     @classmethod
     def launch(cls) -> None:
-        """Connect anew, and start a sandboxer if there is none."""
+        """Reconnect, and start a sandboxer if there is none."""
         if hasattr(cls, "client"):
             cls.client.sock.close()
         try:
