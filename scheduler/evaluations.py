@@ -42,7 +42,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
          none to start before the first run since it was submitted;
       2. without an attempt: now;
       3. with a live attempt (also one that is stopping): none, its exit comes first;
-      4. with an unknown one: none, unless its node is lost and ends `stop` workloads by itself: then now;
+      4. with an unknown one: none, unless its node is lost and its policy is `replace` or `stop`: then now;
       5. an attempt of an earlier shape or run of the job, or one that was stopped on purpose: now;
       6. else the restart policy decides, after a back-off from the committed time of the exit.
     """
@@ -56,7 +56,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
         return None
     superseded = not job.is_present(attempts.version[row], attempts.epoch[row]) or attempts.stop_index[row] > 0
     if state is AllocationState.UNKNOWN:
-        may = attempts.lost_index[row] > 0 and attempts.fence[row] > 0
+        may = attempts.is_abandoned(row)
         return 0 if may and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0

@@ -175,7 +175,7 @@ class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     active_deadline_seconds: Annotated[int, Meta(ge=1, le=ACTIVE_DEADLINE_S_MAX)] | None = field(
         default=None, name="activeDeadlineSeconds"
     )
-    on_disconnect: Literal["keep", "stop"] = "keep"
+    on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     priority: Annotated[int, Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
     preemption_policy: Literal["PreemptLowerPriority", "Never"] = field(
         default="PreemptLowerPriority", name="preemptionPolicy"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from scheduler.engine.between import crosses
-from scheduler.model import DISK_PRESSURE, LEAVING, ONCE, Exit
+from scheduler.model import DISK_PRESSURE, LEAVING, ONCE, Exit, RestartPolicy
 from scheduler.state.allocations import NONE, UNKNOWN_CODE
 from scheduler.state.drains import staying
 from scheduler.state.evicting import leaves
@@ -43,11 +43,12 @@ def reason(
     """
     books = state.books
     tally = job_counts(books, job)
-    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms)) if why)
+    surplus = _surplus(state, job)
+    stays = "".join(f"; {why}" for why in (staying(books, job), leaves(books, job, now_ms)) if why) + surplus
     kept = f"; {lost}{stays}" if (lost := unknown(state, job)) else stays
     if job.stopped:
         left = to_end(books, job)
-        return f"the job was stopped; {left} attempts are still to end" if left else "the job was stopped"
+        return (f"the job was stopped; {left} attempts are still to end" if left else "the job was stopped") + surplus
     if job.gang_failed:
         return "a member of the gang failed and will not be retried, so the other members were stopped"
     if not len(job.waiting):
@@ -56,7 +57,7 @@ def reason(
         ended = ", ".join(f"{tally[name]} {name}" for name in ("complete", "failed", "lost", "stopped") if tally[name])
         stopping = "; those that stop are placed anew once their exit is reported" if tally["stopping"] else ""
         past = f"; ended: {ended}" if ended else ""
-        return f"{_clock(job)}{live}{past}{stopping}{_last_exit(state, row)}"
+        return f"{_clock(state, job)}{live}{past}{stopping}{_last_exit(state, row)}"
     if not job.waiting.ready_count():
         wait_s = max(0, (job.waiting.next_due_ms() or now_ms) - now_ms) / 1000
         away = f"{tally['backing_off']} of {job.replicas} allocations back off, the next for {wait_s:.1f} s more"
@@ -96,10 +97,11 @@ def quota(state: State, job: JobRecord) -> dict[str, Any] | None:
     return over_quota(state.books.namespaces, job.namespace, job.takes, count) if count else None
 
 
-def _clock(job: JobRecord) -> str:
+def _clock(state: State, job: JobRecord) -> str:
     """What a job waits for between its runs by the clock, in words."""
     timetable = job.spec.timetable
-    return "" if timetable == ONCE or job.live else f"it waits for its time, {timetable.schedule} ({timetable.zone}); "
+    idle = timetable != ONCE and not to_end(state.books, job)
+    return f"it waits for its time, {timetable.schedule} ({timetable.zone}); " if idle else ""
 
 
 def _kept(state: State, job: JobRecord) -> str:
@@ -156,13 +158,27 @@ def unknown(state: State, job: JobRecord) -> str:
     rows = job.newest[: job.replicas]
     rows = rows[rows != NONE]
     unknown = rows[attempts.states(rows) == UNKNOWN_CODE].tolist()
-    kept = [row for row in unknown if not attempts.fence[row]]
+    kept = [row for row in unknown if not attempts.fence[row] and not attempts.replaceable[row]]
     nodes = sorted(dict.fromkeys(state.books.nodes.entries[attempts.node[row]].node for row in kept))
     if not kept:
         return ""
     shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
     where = "its node is lost" if len(nodes) == 1 else "their nodes are lost"
     return f"{len(kept)} unknown, not replaced: {where}; on_disconnect keep ({shown})"
+
+
+def _surplus(state: State, job: JobRecord) -> str:
+    """Describe the job's `replace` attempts on lost nodes, or return "" if there are none."""
+    attempts = state.books.attempts
+    rows = [row for row in attempts.abandoned(job.newest) if not attempts.fence[row]]
+    if not rows:
+        return ""
+    nodes = sorted(dict.fromkeys(state.books.nodes.names[attempts.node[row]] for row in rows))
+    shown = ", ".join(nodes[:NODES_NAMED]) + (", …" if len(nodes) > NODES_NAMED else "")
+    text = f"; {len(rows)} may still be running on lost nodes ({shown})"
+    if stopping := sum(attempts.stop_index[row] > 0 for row in rows):
+        return f"{text}, {stopping} will be stopped on reconnect"
+    return f"{text}, not replaced: restartPolicy Never" if job.policy is RestartPolicy.NEVER else text
 
 
 def _last_exit(state: State, row: int) -> str:

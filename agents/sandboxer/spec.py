@@ -24,6 +24,7 @@ STRING_BYTES_MAX: Final = 128 << 10
 GRACE_MS_MAX: Final = 24 * 3600 * 1000
 RUN_MS_MAX: Final = 1 << 40
 AMOUNT_MAX: Final = 1 << 60
+REPLACE: Final = "replace"
 KEEP: Final = "keep"
 STOP: Final = "stop"
 NETWORKS: Final = ("", "host", "none", "bridge")
@@ -90,8 +91,8 @@ def parse(fields: Any) -> Spec:
     if not ALLOCATION_PATTERN.match(allocation):
         raise BadSpec(f"allocation {allocation!r} is not a name")
     on_disconnect = _text(fields, "on_disconnect")
-    if on_disconnect not in (KEEP, STOP):
-        raise BadSpec(f"on_disconnect is {on_disconnect!r}, neither keep nor stop")
+    if on_disconnect not in (REPLACE, KEEP, STOP):
+        raise BadSpec(f"on_disconnect is {on_disconnect!r}, not replace, keep or stop")
     card = Card(
         allocation=allocation,
         epoch=_number(fields, "epoch", 1, EPOCH_MAX),

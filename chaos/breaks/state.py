@@ -21,6 +21,7 @@ from scheduler.state.state import State
 _apply = State._apply
 _order_stop_rows = Books.order_stop_rows
 _note_started = Books.note_started
+_follow = Books._follow
 
 
 def node_fault_unchecked(
@@ -55,6 +56,14 @@ def gang_unchecked(books: Books, job: JobRecord, members: object, fault: object)
 def stopping_members_ignored(self: Books, job: JobRecord) -> bool:
     """`gang-restarts-piecemeal`: pending gang members are placed while other members are still stopping."""
     return False
+
+
+def follow_without_stop(self: Books, job: JobRecord, before: int, row: int, index: int) -> None:
+    """`surplus-keeps-running`: placing a replacement records no stop for the copy on the lost node."""
+    stop_index = self.attempts.stop_index[before]
+    _follow(self, job, before, row, index)
+    if self.attempts.replaceable[before]:
+        self.attempts.stop_index[before] = stop_index
 
 
 def budget_fault_unchecked(books: Books, *placements: Placement) -> Fault | None:

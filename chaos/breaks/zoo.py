@@ -193,6 +193,11 @@ ALL = (
         _REPLICA, "scheduler.state.books", "Books.order_stop_rows", state.capacity_freed_at_once, "capacity",
     ),
     Break(
+        "surplus-keeps-running",
+        "a replaced workload still runs on its lost node; without a stop record both copies run after a reconnect",
+        _REPLICA, "scheduler.state.books", "Books._follow", state.follow_without_stop, "surplus-copy-stops",
+    ),
+    Break(
         "status-out-of-order",
         "reports are repeated and overtake each other; an old one must not undo a newer one",
         _REPLICA, "scheduler.state.reporting", "is_news", state.always_news, "status-in-order",

@@ -62,7 +62,7 @@ class Load(Struct, frozen=True, forbid_unknown_fields=True):
     """Allocations per job. With 0 the load only exercises the Raft log."""
     command: tuple[str, ...] = ("/bin/true",)
     kind: Literal["service", "batch"] = "batch"
-    on_disconnect: Literal["keep", "stop"] = "keep"
+    on_disconnect: Literal["replace", "keep", "stop"] = "replace"
     grace: Annotated[int, Meta(ge=0, le=3600)] = 5
     """Seconds between SIGTERM and SIGKILL."""
     timeout: str = "2s"

@@ -18,6 +18,7 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.faults import MACHINE_DOWN, afflictions
 
 KEEP = "keep"
+REPLACE = "replace"
 SEEN = (("start", "adopt"), "exit")
 TRUE = (("began",), "emptied")
 """What beginnings and the end are called, as the sandboxer saw them and as the kernel did."""
@@ -38,6 +39,8 @@ class Attempt(Struct, frozen=True):
     certain: bool
     keeps: bool
     """Its job lets it run on without a lease (`on_disconnect: keep`)."""
+    replaceable: bool = False
+    """It may overlap with its replacement after its node is lost (`on_disconnect: replace`)."""
 
     @property
     def start_ms(self) -> int:
@@ -81,8 +84,8 @@ def _attempt(trace: Trace, started: Event, ended: Event | None, keeping: dict[tu
     certain = ended is not None or not trace.may_be_missing(started.n, last)
     end_ms = ended.ms if ended is not None else trace.events[-1].ms
     allocation, epoch = started.text("allocation"), started.number("epoch")
-    keeps = started.f.get("on_disconnect", keeping.get((allocation, epoch))) == KEEP
-    return Attempt(allocation, epoch, started, ended, end_ms, certain, keeps)
+    policy = started.f.get("on_disconnect", keeping.get((allocation, epoch)))
+    return Attempt(allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE)
 
 
 def _keeping(trace: Trace) -> dict[tuple[str, int], Any]:

@@ -49,7 +49,7 @@ IS_STOPPABLE: Final = _flags(
 _COLUMNS: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
     "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority",
+    "fence", "lost_index", "priority", "replaceable",
 )  # fmt: skip
 
 
@@ -78,6 +78,8 @@ class AttemptTable:
         """`fence`: 0 = it outlives its node's lease, else 1 + the seconds of grace that its end may take.
         `lost_index`: index at which its node was declared lost, 0 = it is not, or has come back.
         `priority`: its job's, as long as it is the newest of its allocation."""
+        self.replaceable = c["replaceable"]
+        """1 if the attempt was placed with `on_disconnect: replace`, else 0."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
@@ -167,15 +169,21 @@ class AttemptTable:
             row = self.previous(row)
         return rows
 
-    def count_over(self, newest: Int64s) -> int:
-        """How many attempts of these chains are over though nobody says so: each ended with its lost node's lease."""
-        count, rows = 0, newest[newest != NONE]
+    def is_abandoned(self, row: int) -> bool:
+        """Return whether the attempt is on a lost node and the cluster does not wait for it.
+
+        A `stop` attempt has been fenced by then. A `replace` attempt may still be running.
+        """
+        return self.lost_index[row] > 0 and (self.fence[row] > 0 or self.replaceable[row] > 0)
+
+    def abandoned(self, newest: Int64s) -> list[int]:
+        """Return the rows in these chains for which `is_abandoned` holds."""
+        found, rows = list[int](), newest[newest != NONE]
         while len(rows):
-            over = (self.states(rows) == UNKNOWN_CODE) & (self.lost_index.gather(rows) > 0)
-            count += int((over & (self.fence.gather(rows) > 0)).sum())
+            found += filter(self.is_abandoned, rows[self.lost_index.gather(rows) > 0].tolist())
             rows = self._previous.gather(rows) - 1
             rows = rows[rows != NONE]
-        return count
+        return found
 
     def find(self, newest: int, epoch: int) -> int:
         """The row of `epoch` in the chain that starts at `newest`, or NONE."""

@@ -101,6 +101,7 @@ class Books:
             need=job.need, ports=job.ports, placed_ms=time_ms, previous=before, fence=job.fence,
             priority=job.spec.priority,
         )  # fmt: skip
+        attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if before != NONE:
             self._follow(job, before, row, index)
         job.newest[ordinal] = row

@@ -4,8 +4,9 @@ Owns: what becomes of the attempts on a lost node, and who may take a node's id.
 Must not know: leases, clocks, sessions: that time has run out is the proposer's word (`scheduler.leases`).
 
 A lost node keeps its slot and all its bookings; its attempts are *unknown*.  Those that end by
-themselves when a lease runs out (`on_disconnect: stop`) wait to be placed elsewhere; `keep` ones wait
-for their node or an operator.  A node comes back by registering; its attempts are then settled one by
+themselves when a lease runs out (`on_disconnect: stop`) wait to be placed elsewhere, and so do `replace` ones, which
+may still be running; `keep` ones wait for their node or an operator.
+A node comes back by registering; its attempts are then settled one by
 one, by its own reports, and none is replaced any more: from that moment it may start them again.
 """
 

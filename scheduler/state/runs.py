@@ -62,7 +62,7 @@ def _has_pending(books: Books, job: JobRecord, now_ms: int) -> bool:
 
 
 def _start(books: Books, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
-    goes_on = job.live > 0 or _has_pending(books, job, now_ms)
+    goes_on = job.live > len(books.attempts.abandoned(job.newest)) or _has_pending(books, job, now_ms)
     leaves_out = goes_on and job.spec.timetable.overlap == "Forbid"
     job.standing = replace(
         job.standing,

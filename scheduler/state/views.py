@@ -124,10 +124,10 @@ def _failures(books: Books, job: JobRecord) -> int:
 
 
 def to_end(books: Books, job: JobRecord) -> int:
-    """Attempts that have yet to end: all that book room, but for those that ended unheard with a lost node."""
-    if not job.live or (job.replicas and not job.stopped):
+    """Attempts that have yet to end: all that book room, except those abandoned on a lost node."""
+    if not job.live or (job.replicas and not job.stopped and job.spec.timetable == ONCE):
         return job.live
-    return job.live - books.attempts.count_over(job.newest)
+    return job.live - len(books.attempts.abandoned(job.newest))
 
 
 def _settled(books: Books, job: JobRecord) -> tuple[int, int]:

@@ -144,7 +144,7 @@ async def test_a_silent_node_ends_its_stop_workload_before_the_replacement_start
         "strict", via="n1", command=["/bin/sh", "-c", STUBBORN], on_disconnect="stop",
         terminationGracePeriodSeconds=int(GRACE_S),
     )  # fmt: skip
-    await field.cluster.submit("loose", via="n1", command=["sleep", "600"], replicas=2)
+    await field.cluster.submit("loose", via="n1", command=["sleep", "600"], replicas=2, on_disconnect="keep")
     await field.until("loose", lambda rows: [row["state"] for row in rows] == ["running"] * 2)
     gaps = {}
     for how in ("cut off", "stopped", "killed"):
@@ -181,6 +181,24 @@ async def test_a_silent_node_ends_its_stop_workload_before_the_replacement_start
         assert (await field.nodes())[old["node"]] == "ready"
         await _until_freed(field, old["node"])
     print("gap ms", {how: round(gap) for how, gap in gaps.items()})
+
+
+async def test_default_policy_replaces_the_workload_and_stops_the_surplus_copy_on_reconnect(field):
+    await field.cluster.submit("web", via="n1", command=["sleep", "600"])
+    [old] = await field.until("web", lambda rows: rows and rows[0]["state"] == "running")
+    field.silence("cut off", old["node"])
+    [new] = await field.until("web", lambda rows: rows[0]["state"] == "running" and rows[0]["epoch"] > old["epoch"])
+    assert new["node"] != old["node"]
+    assert alive(old["pid"])
+    assert alive(new["pid"])
+
+    await field.bring_back("cut off", old["node"])
+    exited = await field.run_event("exit", "default/web.0", old["epoch"])
+    assert exited["exit"]["reason"] == "stopped"
+    assert not alive(old["pid"])
+    [after] = await field.job("web")
+    assert (after["state"], after["pid"]) == ("running", new["pid"])
+    assert alive(new["pid"])
 
 
 async def _until_freed(field: Field, node: str) -> None:

@@ -206,7 +206,7 @@ def test_a_sandboxer_and_a_session_lost_at_the_same_moment_are_both_replaced(see
 def test_a_wiped_directory_becomes_another_installation_and_its_work_goes_on() -> None:
     with World(6) as world:
         cluster = SimCluster(world, nodes=3)
-        epoch, name = placed(cluster, "web", *FOREVER)
+        epoch, name = placed(cluster, "web", *FOREVER, on_disconnect="keep")
         node = cluster.nodes[name]
         node.wipe()
         node.start()

@@ -60,7 +60,7 @@ class Cluster(World):
                 ports=pick(((), (), (), (80,))), gpu_thousandths=pick((0, 0, 0, 500, 1000, 2000)),
                 priority=pick((0, 0, 0, 3)), preemption=pick(("Never", "PreemptLowerPriority")), gang=pick(GANG),
                 available_min=pick((0, 0, 1, 2)), update=Update(0 if is_batch else pick((0, 1, 2))),
-                on_disconnect=pick(("keep", "stop")), rules=self.any_rules(),
+                on_disconnect=pick(("replace", "keep", "stop")), rules=self.any_rules(),
             )
         )  # fmt: skip
 

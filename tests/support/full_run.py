@@ -26,6 +26,7 @@ def full_run() -> TraceMaker:
     planned(made, "refuse", "default/ring.0", **refused)
     planned(made, "bind", "default/ring.0", ring=1, ring_now=2, owner="n1", owner_then="n1")
     planned(made, "release", "default/ring.0")
+    surplus_stopped(made)
     gang(made)
     displaced(made)
     rolled(made)
@@ -196,6 +197,27 @@ def run_by_the_clock(made: TraceMaker) -> None:
         made.append_and_commit(ALL, [("roll", run | {"due_ms": due_ms})])
         planned(made, "bind", "default/clock.0", attempt=due_ms // 1_000)
         planned(made, "release", "default/clock.0", attempt=due_ms // 1_000)
+
+
+def surplus_stopped(made: TraceMaker) -> None:
+    """Node a9 is lost, its allocation is replaced, and the old copy stops when a9 reconnects."""
+    made.start("a9", "a9-1")
+    node = {"node": "a9", "incarnation": "a9-1", "state": "ready", "capacity": {}}
+    made.append_and_commit(ALL, [("node", {**node, "do": "register"})])
+    epoch = made.bind(ALL, "default/twin.0", "a9", 0)
+    common = {"allocation": "default/twin.0", "attempt": 1, "epoch": epoch, "pid": 93}
+    made.emit("a9", "run", do="began", **common)
+    made.emit("a9", "run", do="start", on_disconnect="replace", **common)
+    made.append_and_commit(ALL, [("node", {**node, "do": "lost", "state": "lost"})])
+    planned(made, "bind", "default/twin.0", attempt=2)
+    made.append_and_commit(ALL, [("node", {**node, "do": "register"})])
+    made.emit("a9", "run", do="stop", **common)
+    made.emit("a9", "run", do="ended", code=None, signal=15, **common)
+    made.emit("a9", "run", do="emptied", **common)
+    stopped = {"code": None, "signal": 15, "reason": "stopped", "status_known": True}
+    made.emit("a9", "run", do="exit", exit=stopped, **common)
+    planned(made, "release", "default/twin.0", node="a9", epoch=epoch)
+    planned(made, "release", "default/twin.0", attempt=2, epoch=epoch + 2)
 
 
 def evicted(made: TraceMaker) -> None:

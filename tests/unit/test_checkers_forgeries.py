@@ -356,6 +356,10 @@ def runs_on(made: TraceMaker) -> None:
     )
 
 
+def surplus_runs_on(made: TraceMaker) -> None:
+    made.remove(lambda line: line["k"] == "run" and line["n"] == "a9" and line["do"] not in ("began", "start"))
+
+
 def rows_kept(made: TraceMaker) -> None:
     for line in made.lines("job"):
         if line["do"] == "collect":
@@ -548,6 +552,7 @@ FORGERIES: list[tuple[Forge, str]] = [
     (stranger_signalled, "harms-nobody"),
     (old_token_accepted, "at-most-one-effect"),
     (runs_on, "no-orphan"),
+    (surplus_runs_on, "surplus-copy-stops"),
     (rows_kept, "no-slot-leaked"),
     (held_by_two, "lock-exclusive"),
     (held_by_two, "locks-linearizable"),
@@ -781,6 +786,7 @@ EVIDENCE: dict[str, Callable[[Line], bool]] = {
     "run-was-placed": lambda line: line["k"] == "run",
     "at-most-one-process": lambda line: line["k"] == "run",
     "absence-never-stops": lambda line: line["k"] == "run",
+    "surplus-copy-stops": lambda line: line["k"] == "run",
     "no-orphan": lambda line: line["k"] in ("run", "place"),
     "fencing": lambda line: line["k"] == "run",
     "lease-by-quorum": lambda line: line["k"] == "note",

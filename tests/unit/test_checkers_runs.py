@@ -10,7 +10,7 @@ from chaos.trace.checkers.elections import TermsRise
 from chaos.trace.checkers.fencing import Fencing
 from chaos.trace.checkers.placements import capacity, one_bind_per_attempt
 from chaos.trace.checkers.processes import freed_by_exit
-from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process
+from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process, surplus_copy_stops
 from chaos.trace.events import Event, Trace
 from chaos.trace.runs import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.story import leases
@@ -79,6 +79,28 @@ def test_what_keeps_running_without_a_lease_is_replaced_only_when_an_operator_ha
     run = Run().start(10, "a1", 5, on_disconnect="keep")
     run.at(50, "n1", "node", node="a1", **told)
     assert at_most_one_process(run.start(60, "a2", 9).end(100, "a1", 5).trace).ok is None
+
+
+@pytest.mark.parametrize(
+    ("policy", "lost_index", "ok"),
+    [("replace", 7, True), ("replace", 4, False), ("replace", 10, False), ("keep", 7, False), ("stop", 7, False)],
+)
+def test_copies_may_overlap_only_with_replace_and_after_a_loss(policy, lost_index, ok):
+    run = Run().start(10, "a1", 5, on_disconnect=policy).at(50, "n1", "node", do="lost", node="a1", index=lost_index)
+    assert at_most_one_process(run.start(60, "a2", 9).end(100, "a1", 5).trace).ok is ok
+
+
+@pytest.mark.parametrize(
+    ("end_ms", "isolated", "ok"),
+    [(2_000, "", True), (30_000, "", False), (30_000, "a1", True), (30_000, "a2", False), (40_000, "a1", False)],
+)
+def test_surplus_copy_must_stop_soon_after_reconnect_unless_a_fault_delays_it(end_ms, isolated, ok):
+    run = Run().start(10, "a1", 5, on_disconnect="replace")
+    run.at(50, "n1", "place", do="bind", allocation="default/r-0.0", epoch=9, index=9)
+    run.at(1_000, "n1", "node", do="register", node="a1", index=12)
+    if isolated:
+        run.at(1_001, "chaos", "fault", id="f", kind="isolate", target=isolated).at(20_000, "chaos", "heal", id="f")
+    assert surplus_copy_stops(run.end(end_ms, "a1", 5).trace).ok is ok
 
 
 def test_what_an_operator_frees_by_removing_a_node_is_not_held_against_the_cluster():

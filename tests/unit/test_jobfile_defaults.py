@@ -93,7 +93,7 @@ def test_without_resources_a_job_books_the_documented_defaults() -> None:
     assert (job.cpu_millicores, job.memory_bytes, job.pids) == (100, 64 * MIB, 64)
     assert job.workload.limits == Limits(0, 0, 512)
     assert (job.replicas, job.workload.kind, job.workload.namespace) == (1, "service", "default")
-    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.run_s_max) == (5, "keep", 0)
+    assert (job.workload.grace_s, job.workload.on_disconnect, job.workload.run_s_max) == (5, "replace", 0)
 
 
 def test_requests_default_to_the_limits() -> None:

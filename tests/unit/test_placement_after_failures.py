@@ -157,9 +157,10 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
     assert len(cluster.allocations("running", "gang")) == 3
 
 
+@pytest.mark.parametrize("policy", ["replace", "stop"])
 @pytest.mark.parametrize(("nodes", "running"), [(3, 0), (4, 3)])
-def test_gang_replaces_a_member_on_a_lost_node_or_is_requeued(nodes: int, running: int) -> None:
-    cluster = running_gang(nodes, on_disconnect="stop")
+def test_gang_replaces_a_member_on_a_lost_node_or_is_requeued(nodes: int, running: int, policy: str) -> None:
+    cluster = running_gang(nodes, on_disconnect=policy)
     cluster.lose(cluster.shown("default/gang.0")["node"])
     cluster.run(15)
     assert len(cluster.allocations("running")) == running

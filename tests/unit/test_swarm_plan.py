@@ -138,7 +138,7 @@ def test_every_job_of_the_load_is_one_that_the_api_takes(plans):
             if call.kind == "submit":
                 job = resolve_object(call.job)
                 kinds.add((job.workload.kind, job.workload.on_disconnect))
-    assert kinds == {("batch", "keep"), ("batch", "stop"), ("service", "keep"), ("service", "stop")}
+    assert kinds == {(kind, policy) for kind in ("batch", "service") for policy in ("replace", "keep", "stop")}
 
 
 def test_streams_are_separate_another_length_of_faults_leaves_the_load_alone(plans):

@@ -3,7 +3,7 @@
 Owns: the kinds of calls and drawing a plan of them from the seed.
 Must not know: how a call is made (`clients`), or what is broken meanwhile.
 
-A plan holds at least fifty different jobs of every kind there is: batch and service, `keep` and
+A plan holds at least fifty different jobs of every kind there is: batch and service, `replace`, `keep` and
 `stop`, with priorities, selectors and tolerations, and one that fits nowhere for now.  Some calls
 are made twice under one request id, as a caller does that got no answer.
 """
@@ -68,6 +68,8 @@ DRAINED_SHARE: Final = 0.5
 """Of the nodes that are drained, stay so."""
 POOL_PERCENT: Final = 10
 """Of the jobs, may go to every pool; as many go to the other one, if there is one."""
+REPLACE_SHARE: Final = 0.6
+"""Share of the jobs drawn with `on_disconnect: keep` that use `replace` instead."""
 START_MS: Final = 1_200
 CLIENT_TIMEOUT_MS: Final = 4_000
 
@@ -119,7 +121,15 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     _choose_nodes(profile, calls)
     calls += _evicted(stream(seed, "evicted"), profile, calls, end)
     calls += _cramped(stream(seed, "cramped"), profile, end)
-    return tuple(sorted(_moved(profile, calls + displaced), key=lambda call: (call.at_ms, call.request)))
+    calls = [_draw_replace(seed, call) for call in calls + displaced]
+    return tuple(sorted(_moved(profile, calls), key=lambda call: (call.at_ms, call.request)))
+
+
+def _draw_replace(seed: int, call: Call) -> Call:
+    """Switch some `keep` jobs to `replace`. The RNG is per job, so all versions of a job agree."""
+    if call.job.get("on_disconnect") == "keep" and stream(seed, f"replace {call.target}").random() < REPLACE_SHARE:
+        return replace(call, job=call.job | {"on_disconnect": "replace"})
+    return call
 
 
 def _moved(profile: Profile, calls: list[Call]) -> list[Call]:

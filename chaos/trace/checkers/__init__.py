@@ -60,7 +60,7 @@ from chaos.trace.checkers.read_leases import OldLeaseWaitedOut
 from chaos.trace.checkers.reads import no_stale_read
 from chaos.trace.checkers.reports import ExitsHappened, OneEffect, StatusInOrder
 from chaos.trace.checkers.rollouts import rollouts_gradual
-from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process
+from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process, surplus_copy_stops
 from chaos.trace.checkers.sessions import SessionsLast
 from chaos.trace.checkers.storms import StormsPaused
 from chaos.trace.checkers.taints import StaysAsTolerated
@@ -139,6 +139,7 @@ CHECKERS: dict[str, Checker] = {
     "applied-alike": applied_alike,
     "run-was-placed": run_was_placed,
     "at-most-one-process": at_most_one_process,
+    "surplus-copy-stops": surplus_copy_stops,
     "absence-never-stops": absence_never_stops,
     "no-orphan": no_orphan,
     "lease-by-quorum": lease_by_quorum,

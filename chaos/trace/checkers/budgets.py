@@ -58,7 +58,8 @@ class Running:
                 self._submitted(event)
             case "status":
                 for allocation, epoch, _, state in event.rows("reports", str, int, int, str):
-                    if state == "running" and epoch > self._stopped.get(allocation, 0):
+                    surplus = epoch < self._placed.get(allocation, 0)
+                    if state == "running" and epoch > self._stopped.get(allocation, 0) and not surplus:
                         self.running.setdefault(_job(allocation), {})[allocation] = epoch, event.text("node")
             case "place" if event.f.get("do") == "bind":
                 self._placed[event.text("allocation")] = event.number("epoch")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import Affliction, beyond_promise
+from chaos.trace.faults import Affliction, afflictions, beyond_promise
 from chaos.trace.runs import Attempt, attempts, meetings, overlap_ms
 
 ORDERED_END = "sandboxer stops its workloads"
@@ -17,12 +17,15 @@ STOPPING_JOB = ("submit", "stop", "collect")
 STOPPING_NODE = ("lost", "state")
 OUT_OF_SERVICE = "skerry/out-of-service"
 """The taint by which an operator says that a lost node's machine is off."""
+SURPLUS_STOP_S = 15.0
+"""Time allowed, on top of the grace period, for an election, a new agent session and delivery of the stop order."""
 
 
 def at_most_one_process(trace: Trace) -> Finding:
     """No two attempts of an allocation run at once, unless an operator said that the older one's machine is off.
 
     What runs on without a lease (`on_disconnect: keep`) is not replaced until its node is back.
+    An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost.
     """
     verdict = Verdict("at-most-one-process")
     given_up = _given_up(trace)
@@ -30,6 +33,9 @@ def at_most_one_process(trace: Trace) -> Finding:
         if older.node in given_up and given_up[older.node].hlc < newer.started.hlc:
             continue
         both = overlap_ms(older, newer)
+        if both and _replaced_after_loss(trace, older, newer):
+            verdict.checked += 1
+            continue
         if older.ended is None and not older.certain:
             verdict.unknown(f"the end of {older.allocation} epoch {older.epoch} on {older.node} is not in the trace")
             continue
@@ -48,6 +54,65 @@ def at_most_one_process(trace: Trace) -> Finding:
     if verdict.checked == 0 and not verdict.undecided:
         verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
     return verdict.finding("nothing ran")
+
+
+def _node_changes(trace: Trace) -> dict[tuple[str, str], list[Event]]:
+    """Return committed node changes by (node, action), in log order, each as first applied by any replica."""
+    found: dict[tuple[str, str], dict[int, Event]] = {}
+    for event in trace.kind("node"):
+        found.setdefault((event.text("node"), event.text("do")), {}).setdefault(event.number("index"), event)
+    return {key: [events[index] for index in sorted(events)] for key, events in found.items()}
+
+
+def _replaced_after_loss(trace: Trace, one: Attempt, other: Attempt) -> bool:
+    # Order by epoch: a disconnected node may start its copy after the replacement has started.
+    old, new = sorted((one, other), key=lambda attempt: attempt.epoch)
+    losses = trace.derive(_node_changes).get((old.node, "lost"), ())
+    return old.replaceable and any(old.epoch < loss.number("index") < new.epoch for loss in losses)
+
+
+def surplus_copy_stops(trace: Trace) -> Finding:
+    """An `on_disconnect: replace` attempt that was replaced stops soon after its node reconnects.
+
+    The deadline is the job's grace period plus `SURPLUS_STOP_S`. It restarts after every fault that could delay the
+    stop order.
+    """
+    verdict = Verdict("surplus-copy-stops")
+    binds: dict[str, list[Event]] = {}
+    for event in trace.kind("place"):
+        if event.f.get("do") == "bind":
+            binds.setdefault(event.text("allocation"), []).append(event)
+    grace_s: dict[str, int] = {}
+    for event in trace.kind("job"):
+        grace_s[event.text("job")] = max(event.number("grace_s"), grace_s.get(event.text("job"), 0))
+    for old in (attempt for found in attempts(trace).values() for attempt in found if attempt.replaceable):
+        bind = next((each for each in binds.get(old.allocation, ()) if each.number("epoch") > old.epoch), None)
+        if bind is None:
+            continue
+        registrations = trace.derive(_node_changes).get((old.node, "register"), ())
+        back = next((each for each in registrations if each.number("index") > bind.number("epoch")), None)
+        if back is None or old.end_ms < back.ms:
+            continue
+        allowed_s = SURPLUS_STOP_S + grace_s.get(old.allocation.rpartition(".")[0], 0)
+        deadline_s = _fault_free_until(trace, old.node, max(back.t, old.started.t), allowed_s)
+        overdue = (old.ended or trace.events[-1]).t > deadline_s
+        if not old.certain or (old.ended is None and not overdue):
+            verdict.unknown(f"the end of {old.allocation} epoch {old.epoch} on {old.node} is not in the trace")
+            continue
+        verdict.checked += 1
+        if overdue:
+            text = f"{old.allocation} (epoch {old.epoch}) was replaced, but still ran on {old.node}"
+            verdict.violated(f"{text} {deadline_s - back.t:.0f} s after it reconnected", old.started, bind, back)
+    return verdict.finding("no node reconnected with a surplus copy")
+
+
+def _fault_free_until(trace: Trace, node: str, since_s: float, length_s: float) -> float:
+    """Return the end of the first period of `length_s` after `since_s` without a fault on the node or a replica."""
+    for fault in trace.derive(afflictions):
+        relevant = not fault.nodes or any(map(fault.touches, (node, *trace.voters)))
+        if relevant and fault.overlaps(since_s, since_s + length_s):
+            since_s = fault.until_s
+    return since_s + length_s
 
 
 def _given_up(trace: Trace) -> dict[str, Event]:
