@@ -51,7 +51,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
       ordinal is not below `replicas`.
       2. Now, if there is no attempt yet.
       3. Never, while an attempt is placed, running or stopping. Its exit comes first.
-      4. For an unknown attempt: now, if its node is lost and the attempt is fenced by the lease. Otherwise never.
+      4. For an unknown attempt: now, if its node is lost and its policy is `replace` or `stop`. Otherwise never.
       5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
       6. Otherwise the restart policy decides, with a backoff from the committed exit time.
     """
@@ -65,7 +65,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
         return None
     superseded = not job.is_present(attempts.version[row], attempts.epoch[row]) or attempts.stop_index[row] > 0
     if state is AllocationState.UNKNOWN:
-        may = attempts.lost_index[row] > 0 and attempts.fence[row] > 0
+        may = attempts.is_abandoned(row)
         return 0 if may and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0

@@ -49,7 +49,7 @@ IS_STOPPABLE: Final = _flags(
 _COLUMNS: Final = (
     "job", "ordinal", "attempt", "epoch", "node", "state", "version", "cpu", "memory", "pids", "storage",
     "pid", "sequence", "placed_ms", "started_ms", "ended_ms", "streak", "failures", "stop_index", "previous",
-    "fence", "lost_index", "priority",
+    "fence", "lost_index", "priority", "replaceable",
 )  # fmt: skip
 
 
@@ -81,6 +81,8 @@ class AttemptTable:
         - `lost_index`: the log index at which its node was declared lost, or 0 if the node is not lost.
         - `priority`: the job's priority, kept up to date while this is the allocation's newest attempt.
         """
+        self.replaceable = c["replaceable"]
+        """1 if the attempt was placed with `on_disconnect: replace`, else 0."""
         self._placed = tuple(c[name] for name in _PLACED)
         self.ports: Objects[tuple[int, ...]] = Objects(tuple[int, ...])
         self.extended: Objects[dict[str, int]] = Objects(dict[str, int])
@@ -170,15 +172,21 @@ class AttemptTable:
             row = self.previous(row)
         return rows
 
-    def count_over(self, newest: Int64s) -> int:
-        """Count the attempts in these chains that ended with a lost node's lease but were never reported."""
-        count, rows = 0, newest[newest != NONE]
+    def is_abandoned(self, row: int) -> bool:
+        """Return whether the attempt is on a lost node and the cluster does not wait for it.
+
+        A `stop` attempt has been fenced by then. A `replace` attempt may still be running.
+        """
+        return self.lost_index[row] > 0 and (self.fence[row] > 0 or self.replaceable[row] > 0)
+
+    def abandoned(self, newest: Int64s) -> list[int]:
+        """Return the rows in these chains for which `is_abandoned` holds."""
+        found, rows = list[int](), newest[newest != NONE]
         while len(rows):
-            over = (self.states(rows) == UNKNOWN_CODE) & (self.lost_index.gather(rows) > 0)
-            count += int((over & (self.fence.gather(rows) > 0)).sum())
+            found += filter(self.is_abandoned, rows[self.lost_index.gather(rows) > 0].tolist())
             rows = self._previous.gather(rows) - 1
             rows = rows[rows != NONE]
-        return count
+        return found
 
     def find(self, newest: int, epoch: int) -> int:
         """Return the row with this epoch in the chain that starts at `newest`, or `NONE`."""

@@ -121,10 +121,10 @@ def _failures(books: Books, job: JobRecord) -> int:
 
 
 def to_end(books: Books, job: JobRecord) -> int:
-    """Count the attempts that still have to end, without those that ended with a lost node's lease."""
-    if not job.live or (job.replicas and not job.stopped):
+    """Count the attempts that still have to end, without those abandoned on a lost node."""
+    if not job.live or (job.replicas and not job.stopped and job.spec.cron == ONCE):
         return job.live
-    return job.live - books.attempts.count_over(job.newest)
+    return job.live - len(books.attempts.abandoned(job.newest))
 
 
 def _settled(books: Books, job: JobRecord) -> tuple[int, int]:

@@ -65,6 +65,8 @@ DRAINED_SHARE: Final = 0.5
 """Fraction of drained nodes that are never uncordoned."""
 POOL_PERCENT: Final = 10
 """Percentage of jobs that may use any pool. The same percentage targets the second pool, if there is one."""
+REPLACE_SHARE: Final = 0.6
+"""Share of the jobs drawn with `on_disconnect: keep` that use `replace` instead."""
 START_MS: Final = 1_200
 CLIENT_TIMEOUT_MS: Final = 4_000
 
@@ -119,7 +121,15 @@ def draw_load(profile: Profile) -> tuple[Call, ...]:
     _choose_nodes(profile, calls)
     calls += _evicted(stream(seed, "evicted"), profile, calls, end)
     calls += _cramped(stream(seed, "cramped"), profile, end)
-    return tuple(sorted(_moved(profile, calls + displaced), key=lambda call: (call.at_ms, call.request)))
+    calls = [_draw_replace(seed, call) for call in calls + displaced]
+    return tuple(sorted(_moved(profile, calls), key=lambda call: (call.at_ms, call.request)))
+
+
+def _draw_replace(seed: int, call: Call) -> Call:
+    """Switch some `keep` jobs to `replace`. The RNG is per job, so all versions of a job agree."""
+    if call.job.get("on_disconnect") == "keep" and stream(seed, f"replace {call.target}").random() < REPLACE_SHARE:
+        return replace(call, job=call.job | {"on_disconnect": "replace"})
+    return call
 
 
 def _moved(profile: Profile, calls: list[Call]) -> list[Call]:
