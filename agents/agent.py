@@ -17,20 +17,20 @@ import structlog
 import uvloop
 
 from agents import inventory, lease
-from agents.alone import alone
+from agents.alone import run_in_task
 from agents.dialer import Dialer
-from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, sole
-from agents.home import Home
+from agents.errors import BadFrame, ForeignDirectory, NotAdmitted, SessionRejected, unwrap_group
+from agents.home import DataDir
 from agents.log_files import LogFiles
-from agents.logs import Logs, ReadOutput
+from agents.logs import LogService, ReadOutput
 from agents.pressure import DiskCollector, DiskPressure, is_full
 from agents.reconcile import Reconciler
 from agents.reporter import Reporter
-from agents.runner import Runner
+from agents.runner import AllocRunner
 from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerOptions, SandboxerUnavailable
 from agents.settings import AgentSettings, settings_from
-from agents.usage import UsageBook
-from cluster.config import Loaded
+from agents.usage import UsageTracker
+from cluster.config import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.host import Host, SystemHost
 from cluster.trace import Tracer, lease_sample
@@ -51,11 +51,11 @@ from scheduler.session import (
 log = structlog.get_logger(__name__)
 
 EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_NOT_ALLOWED, EXIT_BUG = 0, 1, 2, 5, 70
-LEAVING_S = 2.0
+LEAVING_TIMEOUT_S = 2.0
 """How long a graceful shutdown waits for the cluster to accept the node's ``leaving`` taint."""
-FINAL_REPORTS_S = 3.0
+FINAL_REPORTS_TIMEOUT_S = 3.0
 SANDBOXER_PAUSE_S = 1.0
-SANDBOXER_GONE_PAUSE_S = 0.1
+SANDBOXER_RECONNECT_DELAY_S = 0.1
 """Delay before reconnecting, so that a crash-looping sandboxer does not make the agent spin."""
 SANDBOXER_ATTEMPTS = 5
 """Consecutive failures to start or reach the sandboxer before the agent exits."""
@@ -67,7 +67,7 @@ class Agent:
     def __init__(
         self,
         settings: AgentSettings,
-        home: Home,
+        data_dir: DataDir,
         tracer: Tracer,
         connect: Callable[[], Awaitable[SandboxClient]],
         *,
@@ -76,10 +76,10 @@ class Agent:
         disk_is_full: Callable[[], bool] | None = None,
         collector: DiskCollector | None = None,
     ) -> None:
-        self.news = asyncio.Event()
+        self.wakeup = asyncio.Event()
         self._connect = connect
         self._settings = settings
-        self._home = home
+        self._data_dir = data_dir
         self._tracer = tracer
         self._capacity = inventory.capacity(
             cpu_millicores=settings.cpu_millicores,
@@ -87,26 +87,26 @@ class Agent:
             pids=settings.pids,
             storage_bytes=settings.storage_bytes,
             extended=settings.extended,
-            directory=home.directory,
+            directory=data_dir.directory,
         )
         host = host or SystemHost()
         self._clock = host.clock
         self._reconciler = Reconciler()
         self._reporter = Reporter()
-        self._usage = UsageBook()
-        self._lease = lease.LeaseLog(lease_sample(tracer.heartbeat_sample))
-        self._pressure = DiskPressure(disk_is_full or partial(is_full, home.directory))
+        self._usage = UsageTracker()
+        self._lease = lease.LeaseTraceSampler(lease_sample(tracer.heartbeat_sample))
+        self._pressure = DiskPressure(disk_is_full or partial(is_full, data_dir.directory))
         self._collector = collector
-        self._logs = Logs(read_output or LogFiles(home.directory).read, self._reconciler.live_epochs)
-        self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.dice, host.network)
+        self._logs = LogService(read_output or LogFiles(data_dir.directory).read, self._reconciler.live_epochs)
+        self._dialer = Dialer(settings.replicas, settings.token, self, tracer, host.rng, host.network)
         self._client: SandboxClient | None = None
-        self._sandboxer = ""
+        self._sandboxer_incarnation = ""
         """Incarnation of the current or most recent sandboxer."""
-        self._runner: Runner | None = None
+        self._runner: AllocRunner | None = None
         self._committed = asyncio.Event()
         self._drained = asyncio.Event()
-        self._beats = 0
-        self._ending = False
+        self._heartbeat_number = 0
+        self._shutting_down = False
         self._admitted = asyncio.Event()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -117,7 +117,7 @@ class Agent:
             SandboxerGone: The sandboxer is running but does not respond.
             NotAdmitted: The cluster permanently rejects this node.
         """
-        work = asyncio.create_task(self._work(), name="agent-work")
+        work = asyncio.create_task(self._connect_loop(), name="agent-work")
         stopped = asyncio.create_task(stop.wait(), name="agent-stop")
         try:
             await asyncio.wait((work, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -129,7 +129,7 @@ class Agent:
             with contextlib.suppress(asyncio.CancelledError):
                 await work
 
-    async def _work(self) -> None:
+    async def _connect_loop(self) -> None:
         """Connect to the sandboxer, and reconnect whenever it goes away. Each connection gets new sessions."""
         failures = 0
         while True:
@@ -144,44 +144,44 @@ class Agent:
                 continue
             failures = 0
             try:
-                await alone(self._serve(client))
+                await run_in_task(self._serve(client))
             except SandboxerGone as error:
                 log.error("sandboxer gone", why=error.message)
-                await asyncio.sleep(SANDBOXER_GONE_PAUSE_S)
+                await asyncio.sleep(SANDBOXER_RECONNECT_DELAY_S)
             finally:
                 await client.close()
 
     async def _serve(self, client: SandboxClient) -> None:
         """Run with one sandboxer connection. Raises SandboxerGone when the connection ends."""
-        runner = Runner(
-            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, changed=self.news.set,
+        runner = AllocRunner(
+            client, self._reconciler, self._reporter, self._usage, emit=self._tracer.emit, on_report=self.wakeup.set,
             collector=self._collector,
         )  # fmt: skip
         await runner.adopt()
-        if client.incarnation != self._sandboxer:
-            self._sandboxer = client.incarnation
+        if client.incarnation != self._sandboxer_incarnation:
+            self._sandboxer_incarnation = client.incarnation
             self._reporter.sandboxer_changed()
         self._client, self._runner = client, runner
         settings = self._settings
         log.info("sandboxer connected", incarnation=client.incarnation, isolation=client.hello.isolation)
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._until_ordered(runner.run(settings.usage_s)))
+                tasks.create_task(self._ignore_requested_exit(runner.run(settings.usage_s)))
                 tasks.create_task(
                     self._dialer.run(heartbeat_s=settings.heartbeat_s, confirm_timeout_s=settings.confirm_timeout_s)
                 )
         except BaseExceptionGroup as group:
-            raise sole(group, NotAdmitted, ForeignDirectory, SandboxerGone, OSError) from None
+            raise unwrap_group(group, NotAdmitted, ForeignDirectory, SandboxerGone, OSError) from None
         finally:
             self._client = self._runner = None
 
-    async def _until_ordered(self, work: Awaitable[None]) -> None:
+    async def _ignore_requested_exit(self, work: Awaitable[None]) -> None:
         """Await `work`, treating the sandboxer's exit as success if the agent requested the shutdown."""
         try:
             await work
         except BaseExceptionGroup as group:
-            gone = sole(group, SandboxerGone)
-            if not self._ending:
+            gone = unwrap_group(group, SandboxerGone)
+            if not self._shutting_down:
                 raise gone from None
             self._drained.set()
 
@@ -194,13 +194,13 @@ class Agent:
         if client is None or runner is None:
             log.warning("cannot stop workloads: not connected to the sandboxer")
             return
-        self._ending = True
+        self._shutting_down = True
         runner.starts_allowed = False
         if self._dialer.connected:
             self._admitted.clear()
-            self.news.set()  # the session notices the new taint and re-registers
+            self.wakeup.set()  # the session notices the new taint and re-registers
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEAVING_S):
+                async with asyncio.timeout(LEAVING_TIMEOUT_S):
                     await self._admitted.wait()
         log.info("stopping all workloads", live=len(self._reconciler.live()))
         try:
@@ -208,7 +208,7 @@ class Agent:
         except SkerryError as error:
             log.warning("sandboxer exited before responding", why=str(error))
         try:
-            async with asyncio.timeout(FINAL_REPORTS_S):
+            async with asyncio.timeout(FINAL_REPORTS_TIMEOUT_S):
                 await self._drained.wait()
                 while self._reporter.outstanding and self._dialer.connected:
                     self._committed.clear()
@@ -225,62 +225,62 @@ class Agent:
     def hello(self) -> AgentHello:
         """Build the node's registration message. The incarnation in it is the sandboxer's."""
         assert self._client is not None, "sessions exist only with a sandboxer"
-        about = self._client.hello
-        leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._ending else ()
+        info = self._client.hello
+        leaving = (Taint(LEAVING, "", TaintEffect.NO_SCHEDULE),) if self._shutting_down else ()
         pressure = self._pressure.taints(self.now_ns() / 1e9)
         return AgentHello(
-            PROTOCOL_VERSION, self._settings.node, about.incarnation, about.boot_id, self._home.cluster_id,
-            self._capacity, about.isolation, about.isolation_why, self._settings.address,
+            PROTOCOL_VERSION, self._settings.node, info.incarnation, info.boot_id, self._data_dir.cluster_id,
+            self._capacity, info.isolation, info.isolation_why, self._settings.address,
             labels=self._settings.labels, taints=(*leaving, *pressure, *self._settings.taints)[:TAINTS_MAX],
-            installation=self._home.installation, gpus=self._settings.gpus, takes_changes=True,
+            installation=self._data_dir.installation, gpus=self._settings.gpus, takes_changes=True,
             pool=self._settings.pool,
         )  # fmt: skip
 
-    def accepted(self, answer: SessionAccepted) -> None:
+    def on_accepted(self, response: SessionAccepted) -> None:
         """Bind the node to the first cluster that accepts it. Raises SessionRejected for any other cluster."""
-        if answer.cluster_id and self._home.cluster_id and answer.cluster_id != self._home.cluster_id:
+        if response.cluster_id and self._data_dir.cluster_id and response.cluster_id != self._data_dir.cluster_id:
             raise SessionRejected(
-                f"replica {answer.replica} is in cluster {answer.cluster_id}, this node in {self._home.cluster_id}",
+                f"replica {response.replica} is in cluster {response.cluster_id}, this node in {self._data_dir.cluster_id}",
                 hint="point the agent at its own cluster's replicas, or use an empty data directory",
                 refusal="wrong-cluster",
             )
-        if answer.cluster_id:
-            self._home.remember(answer.cluster_id)
-        self._reporter.session_began()
+        if response.cluster_id:
+            self._data_dir.bind_cluster(response.cluster_id)
+        self._reporter.session_started()
         self._admitted.set()
-        self.news.set()
+        self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
         """Build the next heartbeat, including resource usage."""
-        self._beats += 1
-        return Heartbeat(self._beats, self._usage.by_allocation(), self._usage.node())
+        self._heartbeat_number += 1
+        return Heartbeat(self._heartbeat_number, self._usage.by_allocation(), self._usage.node())
 
-    def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
+    def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Renew the lease, counting from when the confirmed heartbeat was sent."""
         self._dialer.confirmed()
         if message.replicas:
-            self._dialer.learn(message.replicas)
+            self._dialer.add_replicas(message.replicas)
         if not message.lease_ms:
             return
         deadline_ns = lease.deadline_ns(sent_ns, message.lease_ms * lease.MS_NS)
         if self._runner is not None:
             self._runner.renew(deadline_ns, message.registration)
         now_ns = self.now_ns()
-        what = self._lease.confirmed(now_ns, deadline_ns, message.registration)
-        if what:
+        action = self._lease.confirmed(now_ns, deadline_ns, message.registration)
+        if action:
             self._tracer.emit(
-                "lease", do=what, node=self._settings.node, number=message.number, deadline_ns=deadline_ns,
+                "lease", do=action, node=self._settings.node, number=message.number, deadline_ns=deadline_ns,
                 registration=message.registration, sent_ns=sent_ns, left_ms=(deadline_ns - now_ns) // lease.MS_NS,
                 lease_ms=message.lease_ms, one_in=self._lease.sample,
             )  # fmt: skip
 
-    def desired(self, wanted: Desired) -> None:
+    def on_desired(self, desired: Desired) -> None:
         """Reconcile against a desired set. Raises BadFrame for a delta whose base set was never received."""
-        if not self._reconciler.can_take(wanted):
-            raise BadFrame(f"a replica sent a delta against index {wanted.since}, which this agent has not seen")
+        if not self._reconciler.can_apply(desired):
+            raise BadFrame(f"a replica sent a delta against index {desired.since}, which this agent has not seen")
         if self._runner is not None:
-            self._runner.take(self._reconciler.desired(wanted))
-        self.news.set()
+            self._runner.submit(self._reconciler.apply_desired(desired))
+        self.wakeup.set()
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the status message to send now, if any."""
@@ -290,17 +290,17 @@ class Agent:
         """Return the seconds until the in-flight status message must be resent."""
         return self._reporter.due_in(now_s)
 
-    def status_committed(self, number: int, index: int) -> None:
+    def on_status_committed(self, number: int, index: int) -> None:
         """Handle the commit of status message `number` at log index `index`."""
         reports = self._reporter.committed(number)
         if self._runner is not None:
-            self._runner.take(self._reconciler.committed(reports, index))
+            self._runner.submit(self._reconciler.committed(reports, index))
         self._committed.set()
-        self.news.set()
+        self.wakeup.set()
 
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Read workload output."""
-        return await self._logs.answer(request)
+        return await self._logs.handle(request)
 
 
 async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxClient:
@@ -321,7 +321,7 @@ async def connect_sandboxer(settings: AgentSettings, tracer: Tracer) -> SandboxC
     return await SandboxClient.connect(settings.directory, start_if_absent=True, options=options, clocks=tracer)
 
 
-async def run_agent(loaded: Loaded) -> int:
+async def run_agent(loaded: LoadedConfig) -> int:
     """Run an agent until SIGTERM or SIGINT. Log any fatal error and return the exit code."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -348,7 +348,7 @@ async def run_agent(loaded: Loaded) -> int:
 
 async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
     host = SystemHost(settings.routes)
-    home = Home.open(settings.directory, node=settings.node, cluster_name=settings.cluster, dice=host.dice)
+    data_dir = DataDir.open(settings.directory, node=settings.node, cluster_name=settings.cluster, rng=host.rng)
     try:
         tracer = host.tracer(
             settings.node,
@@ -360,17 +360,19 @@ async def _run(settings: AgentSettings, stop: asyncio.Event) -> int:
         try:
             tracer.emit("note", text="agent started")
             connect = partial(connect_sandboxer, settings, tracer)
-            await Agent(settings, home, tracer, connect, host=host, collector=DiskCollector(home.directory)).run(stop)
+            await Agent(
+                settings, data_dir, tracer, connect, host=host, collector=DiskCollector(data_dir.directory)
+            ).run(stop)
             tracer.emit("note", text="agent ended")
         finally:
             tracer.close()
     finally:
-        home.close()
+        data_dir.close()
     log.info("agent stopped")
     return EXIT_DONE
 
 
-def main_agent(loaded: Loaded) -> int:
+def main_agent(loaded: LoadedConfig) -> int:
     """Run the agent process and return its exit code. The caller sets up logging."""
     if not __debug__:
         log.error("agent failed", code="no-assertions", why="python -O removes checks", hint="start it without -O")

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-async def alone(work: Coroutine[Any, Any, T]) -> T:
+async def run_in_task(work: Coroutine[Any, Any, T]) -> T:
     """Await `work` in a separate task, so that the caller's cancellation is never lost.
 
     A TaskGroup that is cancelled while one of its tasks fails raises the failure and swallows the cancellation.

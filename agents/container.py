@@ -33,7 +33,7 @@ MOVES_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SetupPlan:
     """Setup steps to run before the agent starts.
 
     Attributes:
@@ -44,19 +44,19 @@ class Plan:
     """
 
     remount: tuple[str, ...]
-    emptied: str
+    cgroup_to_empty: str
     root: str
-    covers: tuple[str, ...] = ()
+    proc_masks: tuple[str, ...] = ()
 
 
-def plan(mountinfo: str, membership: str) -> Plan:
+def plan(mountinfo: str, membership: str) -> SetupPlan:
     """Compute the setup steps from the contents of /proc/self/mountinfo (proc(5)) and /proc/self/cgroup."""
-    paths = _membership(membership)
+    paths = _parse_membership(membership)
     remount: list[str] = []
-    emptied, roots = "", []
-    mounts = _mounts(mountinfo)
-    covers = [point for point, _, _, kind, _ in mounts if point.startswith("/proc/") and kind in ("proc", "tmpfs")]
-    for point, shown, writable, kind, options in mounts:
+    cgroup_to_empty, roots = "", []
+    mounts = _parse_mounts(mountinfo)
+    proc_masks = [point for point, _, _, kind, _ in mounts if point.startswith("/proc/") and kind in ("proc", "tmpfs")]
+    for point, mount_root, writable, kind, options in mounts:
         if kind not in ("cgroup", "cgroup2"):
             continue
         controllers = V1_NEEDED.intersection(options) if kind == "cgroup" else {""}
@@ -67,16 +67,16 @@ def plan(mountinfo: str, membership: str) -> Plan:
         path = paths.get(min(controllers))
         if path is None:
             continue
-        below = _below(path, shown)
+        below = _relative_to_mount(path, mount_root)
         roots.append(below)
-        if kind == "cgroup2" and _is_v2_alone(paths):
-            emptied = os.path.normpath(os.path.join(point, below))
+        if kind == "cgroup2" and _is_v2_only(paths):
+            cgroup_to_empty = os.path.normpath(os.path.join(point, below))
     distinct = sorted(set(roots))
     root = distinct[0] if len(distinct) == 1 else ""
-    return Plan(tuple(remount), emptied, root, tuple(reversed(covers)))
+    return SetupPlan(tuple(remount), cgroup_to_empty, root, tuple(reversed(proc_masks)))
 
 
-def _membership(text: str) -> dict[str, str]:
+def _parse_membership(text: str) -> dict[str, str]:
     """Parse /proc/self/cgroup into {controller: cgroup path}. The key "" is the v2 hierarchy."""
     paths: dict[str, str] = {}
     for line in text.splitlines():
@@ -87,11 +87,11 @@ def _membership(text: str) -> dict[str, str]:
     return paths
 
 
-def _is_v2_alone(paths: Mapping[str, str]) -> bool:
+def _is_v2_only(paths: Mapping[str, str]) -> bool:
     return not V1_NEEDED.intersection(paths)
 
 
-def _mounts(text: str) -> list[tuple[str, str, bool, str, list[str]]]:
+def _parse_mounts(text: str) -> list[tuple[str, str, bool, str, list[str]]]:
     """Parse mountinfo into (mount point, mount root, writable, file system type, super options) tuples."""
     found = []
     for line in text.splitlines():
@@ -102,21 +102,21 @@ def _mounts(text: str) -> list[tuple[str, str, bool, str, list[str]]]:
     return found
 
 
-def _below(path: str, shown: str) -> str:
+def _relative_to_mount(path: str, mount_root: str) -> str:
     """Return `path` relative to the mount's root, or "" if it is the root or lies outside it."""
-    relative = os.path.relpath(path, shown)
+    relative = os.path.relpath(path, mount_root)
     return "" if relative == "." or relative.startswith("..") else relative
 
 
-def carry_out(chosen: Plan) -> None:
+def apply_plan(setup: SetupPlan) -> None:
     """Remount the cgroups, move processes and unmask /proc. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
     flags = ctypes.c_ulong(MS_RDONLY_CLEARED | MS_NOSUID_NODEV_NOEXEC)
-    for point in chosen.remount:
+    for point in setup.remount:
         _check(libc.mount(b"none", os.fsencode(point), None, flags, None), f"cannot make {point} writable")
-    if chosen.emptied:
-        _empty(chosen.emptied)
-    for point in chosen.covers:
+    if setup.cgroup_to_empty:
+        _move_to_leaf(setup.cgroup_to_empty)
+    for point in setup.proc_masks:
         _check(libc.umount2(os.fsencode(point), MNT_DETACH), f"cannot unmask {point}")
 
 
@@ -126,7 +126,7 @@ def _check(result: int, what: str) -> None:
         raise OSError(number, f"{what}: {os.strerror(number)}")
 
 
-def _empty(group: str) -> None:
+def _move_to_leaf(group: str) -> None:
     """Move every process of a v2 cgroup to a leaf, so that the cgroup can delegate controllers.
 
     Raises:
@@ -137,10 +137,10 @@ def _empty(group: str) -> None:
         os.mkdir(leaf)
     for _ in range(MOVES_MAX):
         with open(os.path.join(group, "cgroup.procs"), encoding="ascii") as file:
-            waiting = file.read().split()
-        if not waiting:
+            pids = file.read().split()
+        if not pids:
             return
-        for pid in waiting:
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError), open(os.path.join(leaf, "cgroup.procs"), "w") as file:
                 file.write(pid)
     raise OSError(16, f"processes kept starting in {group}")
@@ -159,10 +159,10 @@ def main(command: Sequence[str]) -> NoReturn:
         with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
             mountinfo = file.read()
         with open("/proc/self/cgroup", encoding="utf-8") as file:
-            chosen = plan(mountinfo, file.read())
-        if chosen.root:
-            environment.setdefault(ROOT_VARIABLE, chosen.root)
-        carry_out(chosen)
+            setup = plan(mountinfo, file.read())
+        if setup.root:
+            environment.setdefault(ROOT_VARIABLE, setup.root)
+        apply_plan(setup)
     except OSError as error:
         sys.stderr.write(f"cannot enable full isolation in this container: {error}\n")
     os.execvpe(command[0], list(command), environment)  # noqa: S606  our own command line

@@ -60,14 +60,14 @@ class NotAdmitted(AgentError):
     code = "not-admitted"
 
 
-def sole(group: BaseExceptionGroup[BaseException], *kinds: type[_E]) -> _E:
+def unwrap_group(group: BaseExceptionGroup[BaseException], *kinds: type[_E]) -> _E:
     """Return one error from `group`, preferring earlier `kinds`. Re-raise the group if it holds any other type."""
     leaves: list[BaseException] = []
-    waiting: list[BaseException] = [group]
-    while waiting:
-        error = waiting.pop(0)
+    pending: list[BaseException] = [group]
+    while pending:
+        error = pending.pop(0)
         if isinstance(error, BaseExceptionGroup):
-            waiting.extend(error.exceptions)
+            pending.extend(error.exceptions)
         else:
             leaves.append(error)
     if not all(isinstance(leaf, kinds) for leaf in leaves):

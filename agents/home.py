@@ -9,10 +9,10 @@ import msgspec
 from msgspec import Struct
 
 from agents.errors import ForeignDirectory
-from agents.home_files import IDENTITY_NAME, HomeFiles, LockedDirectory
-from cluster.dice import SystemDice
-from raft.messages import UNREADABLE
-from raft.protocols import Dice
+from agents.home_files import IDENTITY_NAME, DataDirFiles, LockedDirectory
+from cluster.dice import SystemRng
+from raft.messages import DECODE_ERRORS
+from raft.protocols import Rng
 
 FORMAT = 1
 INSTALLATION_BYTES = 8
@@ -30,10 +30,10 @@ class Identity(Struct, frozen=True):
     """Random ID of this directory. It lets the cluster detect two agents that use the same node ID."""
 
 
-class Home:
+class DataDir:
     """An open, locked data directory."""
 
-    def __init__(self, directory: Path, files: HomeFiles, identity: Identity) -> None:
+    def __init__(self, directory: Path, files: DataDirFiles, identity: Identity) -> None:
         self.directory = directory
         self._files = files
         self._identity = identity
@@ -41,7 +41,7 @@ class Home:
 
     @classmethod
     def open(
-        cls, directory: Path, *, node: str, cluster_name: str, files: HomeFiles | None = None, dice: Dice | None = None
+        cls, directory: Path, *, node: str, cluster_name: str, files: DataDirFiles | None = None, rng: Rng | None = None
     ) -> Self:
         """Create or open `directory` and lock it.
 
@@ -62,7 +62,7 @@ class Home:
             identity = _read(files, directory) or Identity(FORMAT, node, cluster_name, "")
             _check(identity, directory, node, cluster_name)
             if not identity.installation:
-                token = (dice or SystemDice()).token(INSTALLATION_BYTES).hex()
+                token = (rng or SystemRng()).token(INSTALLATION_BYTES).hex()
                 identity = msgspec.structs.replace(identity, installation=token)
                 _write(files, identity)
         except BaseException:
@@ -80,7 +80,7 @@ class Home:
         """The directory's random ID and its location, so that a copy is not mistaken for a restart."""
         return f"{self._identity.installation}@{self._location}"
 
-    def remember(self, cluster_id: str) -> None:
+    def bind_cluster(self, cluster_id: str) -> None:
         """Durably bind the directory to `cluster_id`.
 
         Raises:
@@ -101,20 +101,20 @@ class Home:
         self._files.close()
 
 
-def _read(files: HomeFiles, directory: Path) -> Identity | None:
+def _read(files: DataDirFiles, directory: Path) -> Identity | None:
     data = files.read()
     if data is None:
         return None
     try:
         return msgspec.json.decode(data, type=Identity)
-    except UNREADABLE as error:
+    except DECODE_ERRORS as error:
         raise ForeignDirectory(
             f"{directory / IDENTITY_NAME} is corrupt: {error}",
             hint="restore it, or remove it once no workload of this node runs",
         ) from None
 
 
-def _write(files: HomeFiles, identity: Identity) -> None:
+def _write(files: DataDirFiles, identity: Identity) -> None:
     files.replace(msgspec.json.encode(identity) + b"\n")
 
 
@@ -124,9 +124,9 @@ def _check(identity: Identity, directory: Path, node: str, cluster_name: str) ->
             f"{directory} was written by a newer version (format {identity.format}, supported: {FORMAT})",
             hint="use that version or a newer one",
         )
-    for what, mine, theirs in (("node", node, identity.node), ("cluster", cluster_name, identity.cluster_name)):
-        if mine != theirs:
+    for what, configured, stored in (("node", node, identity.node), ("cluster", cluster_name, identity.cluster_name)):
+        if configured != stored:
             raise ForeignDirectory(
-                f"{directory} belongs to {what} {theirs!r}, this agent is configured for {mine!r}",
+                f"{directory} belongs to {what} {stored!r}, this agent is configured for {configured!r}",
                 hint="use the directory's own configuration, or an empty directory",
             )

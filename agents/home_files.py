@@ -11,7 +11,7 @@ LOCK_NAME = "agent.lock"
 IDENTITY_NAME = "agent.json"
 
 
-class HomeFiles(Protocol):
+class DataDirFiles(Protocol):
     """File operations behind a `DataDir`. The simulator has its own implementation."""
 
     def location(self) -> str:
@@ -65,12 +65,12 @@ class LockedDirectory:
     def replace(self, data: bytes) -> None:
         """See `DataDirFiles.replace`."""
         temporary = self._directory / f".{IDENTITY_NAME}.new"
-        handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
-            os.write(handle, data)
-            os.fsync(handle)
+            os.write(fd, data)
+            os.fsync(fd)
         finally:
-            os.close(handle)
+            os.close(fd)
         os.replace(temporary, self._directory / IDENTITY_NAME)
         parent = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
@@ -83,14 +83,14 @@ class LockedDirectory:
         os.close(self._lock)
 
 
-def _lock(handle: int, directory: Path) -> None:
+def _lock(fd: int, directory: Path) -> None:
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        owner = os.pread(handle, 32, 0).decode("ascii", errors="replace").strip() or "unknown"
+        owner = os.pread(fd, 32, 0).decode("ascii", errors="replace").strip() or "unknown"
         raise DirectoryInUse(
             f"another agent (pid {owner}) is using {directory}",
             hint="stop that agent first, or give this one a directory of its own",
         ) from None
-    os.ftruncate(handle, 0)
-    os.pwrite(handle, f"{os.getpid()}\n".encode("ascii"), 0)
+    os.ftruncate(fd, 0)
+    os.pwrite(fd, f"{os.getpid()}\n".encode("ascii"), 0)

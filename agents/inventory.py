@@ -46,8 +46,8 @@ def capacity(
     Raises:
         BadAgentConfig: A value is negative.
     """
-    given = {"cpu_millicores": cpu_millicores, "memory_bytes": memory_bytes, "pids": pids, "storage": storage_bytes}
-    for name, value in given.items():
+    overrides = {"cpu_millicores": cpu_millicores, "memory_bytes": memory_bytes, "pids": pids, "storage": storage_bytes}
+    for name, value in overrides.items():
         if value < 0:
             raise BadAgentConfig(f"agent.{name} is {value}", hint="use 0 for the machine's own capacity")
     return Capacity(
@@ -70,7 +70,7 @@ def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -
     """Return physical memory, capped by this process's cgroup limit, minus the system's reserve."""
     total = _meminfo_bytes(proc / "meminfo", "MemTotal")
     for limit in (sys / "fs/cgroup/memory.max", sys / "fs/cgroup/memory/memory.limit_in_bytes"):
-        value = _number(limit)
+        value = _read_int(limit)
         if value and value < total:
             total = value
     return total - total // MEMORY_RESERVED_SHARE
@@ -78,9 +78,9 @@ def machine_memory_bytes(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -
 
 def machine_pids(proc: Path = Path("/proc"), sys: Path = Path("/sys")) -> int:
     """Return how many PIDs all workloads together may use."""
-    total = _number(proc / "sys/kernel/pid_max") or 32_768
+    total = _read_int(proc / "sys/kernel/pid_max") or 32_768
     for limit in (sys / "fs/cgroup/pids.max", sys / "fs/cgroup/pids/pids.max"):
-        value = _number(limit)
+        value = _read_int(limit)
         if value and value < total:
             total = value
     return max(1, min(total // PIDS_SHARE, PIDS_OFFERED_MAX))
@@ -100,10 +100,10 @@ def disk_bytes(directory: Path) -> int:
 
 def _quota_millicores(cgroup: Path) -> int:
     """Return the cgroup's CPU quota in millicores, or 0 if it has none."""
-    words = _text(cgroup / "cpu.max").split()
+    words = _read_text(cgroup / "cpu.max").split()
     if len(words) == 2 and words[0].isdigit() and int(words[1]) > 0:
         return int(words[0]) * 1000 // int(words[1])
-    quota, period = _number(cgroup / "cpu/cpu.cfs_quota_us"), _number(cgroup / "cpu/cpu.cfs_period_us")
+    quota, period = _read_int(cgroup / "cpu/cpu.cfs_quota_us"), _read_int(cgroup / "cpu/cpu.cfs_period_us")
     return quota * 1000 // period if quota > 0 and period > 0 else 0
 
 
@@ -114,13 +114,13 @@ def _meminfo_bytes(path: Path, key: str) -> int:
     raise BadAgentConfig(f"{path} has no {key}", hint="set agent.memory_bytes")
 
 
-def _number(path: Path) -> int:
+def _read_int(path: Path) -> int:
     """Read one integer from a kernel file. Return 0 if the file is missing or holds "max", "-1" or other text."""
-    text = _text(path)
+    text = _read_text(path)
     return int(text) if text.isdigit() else 0
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     try:
         return path.read_text(encoding="ascii").strip()
     except OSError:

@@ -13,7 +13,7 @@ from raft.protocols import Clock
 
 MS_NS: Final = 1_000_000
 RENEWALS_PER_LEASE: Final = 6
-PATIENCE_PARTS: Final = 3
+CONFIRM_TIMEOUT_DIVISOR: Final = 3
 """The agent switches replica after 1/N of the lease without a confirmation, which is two missed heartbeats."""
 CONFIRM_TIMEOUT_S: Final = 3.0
 """Used when the replica does not announce a lease duration."""
@@ -29,15 +29,15 @@ def deadline_ns(sent_ns: int, lease_ns: int) -> int:
     return sent_ns + lease_ns
 
 
-def pace(lease_ms: int, heartbeat_s: float, confirm_timeout_s: float) -> tuple[float, float]:
+def heartbeat_timing(lease_ms: int, heartbeat_s: float, confirm_timeout_s: float) -> tuple[float, float]:
     """Return (heartbeat interval, confirmation timeout) in seconds. `lease_ms` is 0 if unknown."""
     if not lease_ms:
         return heartbeat_s, confirm_timeout_s or CONFIRM_TIMEOUT_S
     lease_s = lease_ms / 1000
-    return min(heartbeat_s, lease_s / RENEWALS_PER_LEASE), confirm_timeout_s or lease_s / PATIENCE_PARTS
+    return min(heartbeat_s, lease_s / RENEWALS_PER_LEASE), confirm_timeout_s or lease_s / CONFIRM_TIMEOUT_DIVISOR
 
 
-class LeaseLog:
+class LeaseTraceSampler:
     """Choose which lease confirmations to trace: every grant, and one renewal in `sample` (0 for none)."""
 
     def __init__(self, sample: int) -> None:

@@ -6,7 +6,7 @@ import stat
 import time
 from pathlib import Path
 
-from agents.logs import LINE_BYTES_MAX, Chunk, Cursor, Place, split_lines
+from agents.logs import LINE_BYTES_MAX, Chunk, Cursor, StreamPosition, split_lines
 from agents.sandboxer.protocol import OUTPUT_DIRECTORY, directory_name
 from scheduler.session import LogLine
 
@@ -47,60 +47,60 @@ class LogFiles:
     def _read_attempt(self, allocation: str, cursor: Cursor, lines_max: int, *, final: bool) -> Chunk:
         directory = self._directory / directory_name(allocation, cursor.epoch)
         lines: list[LogLine] = []
-        places: list[Place] = []
+        positions: list[StreamPosition] = []
         exhausted = True
-        for stream, place in zip(STREAMS, cursor.places, strict=True):
-            room = lines_max - len(lines)
-            if stream == STREAMS[0] and lines_max > 1 and self._has_more(directory, STREAMS[1], cursor.places[1]):
-                room = lines_max - lines_max // 2
-            got, place, at_end = _read_stream(directory, stream, place, room, final=final)
-            lines.extend(got)
-            places.append(place)
+        for stream, position in zip(STREAMS, cursor.positions, strict=True):
+            line_budget = lines_max - len(lines)
+            if stream == STREAMS[0] and lines_max > 1 and self._has_more(directory, STREAMS[1], cursor.positions[1]):
+                line_budget = lines_max - lines_max // 2
+            new_lines, position, at_end = _read_stream(directory, stream, position, line_budget, final=final)
+            lines.extend(new_lines)
+            positions.append(position)
             exhausted = exhausted and at_end
-        return Chunk(tuple(lines), Cursor(cursor.epoch, (places[0], places[1])), exhausted)
+        return Chunk(tuple(lines), Cursor(cursor.epoch, (positions[0], positions[1])), exhausted)
 
-    def _has_more(self, directory: Path, stream: str, place: Place) -> bool:
+    def _has_more(self, directory: Path, stream: str, position: StreamPosition) -> bool:
         """Return whether `stream` has unread data."""
-        _, _, at_end = _read_stream(directory, stream, place, 0, final=True)
+        _, _, at_end = _read_stream(directory, stream, position, 0, final=True)
         return not at_end
 
 
 def _read_stream(
-    directory: Path, stream: str, place: Place, lines_max: int, *, final: bool
-) -> tuple[list[LogLine], Place, bool]:
+    directory: Path, stream: str, position: StreamPosition, lines_max: int, *, final: bool
+) -> tuple[list[LogLine], StreamPosition, bool]:
     """Return (lines from `position` on, new position, whether the end was reached)."""
     try:
-        handle = os.open(directory / stream, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        fd = os.open(directory / stream, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
-        return [], place, True
+        return [], position, True
     try:
-        about = os.fstat(handle)
-        if not stat.S_ISREG(about.st_mode):
-            return [], place, True
-        wanted = place.offset if place.inode == about.st_ino and place.offset <= about.st_size else 0
-        offset = _next_data(handle, wanted, about.st_size)
-        data = os.pread(handle, CHUNK_BYTES, offset)
+        info = os.fstat(fd)
+        if not stat.S_ISREG(info.st_mode):
+            return [], position, True
+        requested = position.offset if position.inode == info.st_ino and position.offset <= info.st_size else 0
+        offset = _next_data(fd, requested, info.st_size)
+        data = os.pread(fd, CHUNK_BYTES, offset)
     finally:
-        os.close(handle)
-    if offset > wanted:
-        cut = _beginning_cut(data)
+        os.close(fd)
+    if offset > requested:
+        cut = _partial_line_length(data)
         offset, data = offset + cut, data[cut:]
-    whole = offset + len(data) >= about.st_size
-    texts, taken = split_lines(data, final=final and whole, lines_max=lines_max)
-    t = min(time.time(), about.st_mtime)
-    at_end = whole and (taken == len(data) or (lines_max > len(texts) and not final))
-    return [LogLine(t, stream, text) for text in texts], Place(about.st_ino, offset + taken), at_end
+    whole = offset + len(data) >= info.st_size
+    texts, consumed = split_lines(data, final=final and whole, lines_max=lines_max)
+    t = min(time.time(), info.st_mtime)
+    at_end = whole and (consumed == len(data) or (lines_max > len(texts) and not final))
+    return [LogLine(t, stream, text) for text in texts], StreamPosition(info.st_ino, offset + consumed), at_end
 
 
-def _next_data(handle: int, offset: int, size: int) -> int:
+def _next_data(fd: int, offset: int, size: int) -> int:
     """Return `offset`, or the end of the punched hole that it points into."""
     try:
-        return os.lseek(handle, offset, os.SEEK_DATA)
+        return os.lseek(fd, offset, os.SEEK_DATA)
     except OSError as error:
         return size if error.errno == errno.ENXIO else offset
 
 
-def _beginning_cut(data: bytes) -> int:
+def _partial_line_length(data: bytes) -> int:
     """Return the length of the partial line that follows a hole, or 0 if no newline is near."""
     return data.find(b"\n", 0, LINE_BYTES_MAX) + 1
 

@@ -25,7 +25,7 @@ _ALLOCATION = re.compile(r"[a-z0-9-]{1,63}/[a-z0-9-]{1,63}\.[0-9]{1,9}")
 _CURSOR = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20}){4}")
 
 
-class Place(Struct, frozen=True):
+class StreamPosition(Struct, frozen=True):
     """Read position in one stream. Inode 0 means the beginning."""
 
     inode: int = 0
@@ -36,7 +36,7 @@ class Cursor(Struct, frozen=True):
     """Read position in an allocation's output."""
 
     epoch: int
-    places: tuple[Place, Place] = (Place(), Place())
+    positions: tuple[StreamPosition, StreamPosition] = (StreamPosition(), StreamPosition())
 
 
 class Chunk(Struct, frozen=True):
@@ -47,18 +47,18 @@ class Chunk(Struct, frozen=True):
     exhausted: bool
 
 
-def cursor_text(cursor: Cursor) -> str:
+def encode_cursor(cursor: Cursor) -> str:
     """Encode a cursor for the API."""
-    out, err = cursor.places
+    out, err = cursor.positions
     return f"{cursor.epoch}.{out.inode}.{out.offset}.{err.inode}.{err.offset}"
 
 
-def cursor_from(text: str) -> Cursor | None:
+def decode_cursor(text: str) -> Cursor | None:
     """Decode a cursor, or return None if it is malformed."""
     if not _CURSOR.fullmatch(text):
         return None
     epoch, *rest = (int(part) for part in text.split("."))
-    return Cursor(epoch, (Place(rest[0], rest[1]), Place(rest[2], rest[3])))
+    return Cursor(epoch, (StreamPosition(rest[0], rest[1]), StreamPosition(rest[2], rest[3])))
 
 
 def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str], int]:
@@ -74,7 +74,7 @@ def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str],
         if end >= 0:
             piece, after = data[at:end].removesuffix(b"\r"), end + 1
         elif len(data) - at > LINE_BYTES_MAX:
-            after = at + _whole_characters(data, at, LINE_BYTES_MAX)
+            after = at + _utf8_safe_length(data, at, LINE_BYTES_MAX)
             piece = data[at:after]
         elif final:
             piece, after = data[at:], len(data)
@@ -85,7 +85,7 @@ def split_lines(data: bytes, *, final: bool, lines_max: int) -> tuple[list[str],
     return lines, at
 
 
-def _whole_characters(data: bytes, at: int, length: int) -> int:
+def _utf8_safe_length(data: bytes, at: int, length: int) -> int:
     """Return the largest size up to `length` that does not split a UTF-8 character."""
     for back in range(4):
         if data[at + length - back] & 0xC0 != 0x80:
@@ -97,7 +97,7 @@ ReadOutput = Callable[[str, Cursor | None, int, tuple[int, ...]], Chunk | None]
 """Blocking function (allocation, cursor, max lines, live epochs) -> chunk, or None if there is no output."""
 
 
-class Logs:
+class LogService:
     """Answer log requests, with long polling.
 
     `live_epochs(allocation)` returns the attempts that are starting or running. It is called *before* the files are
@@ -108,14 +108,14 @@ class Logs:
         self._read = read
         self._live_epochs = live_epochs
 
-    async def answer(self, request: LogsRequest) -> LogsReply:
+    async def handle(self, request: LogsRequest) -> LogsReply:
         """Return the lines after the request's cursor, waiting up to `wait_ms` for the first one.
 
         The reply's error can be ``bad-allocation``, ``bad-cursor`` or ``no-logs`` (no output on this node).
         """
         if not _ALLOCATION.fullmatch(request.allocation):
             return LogsReply(request.id, (), request.cursor, True, "bad-allocation")
-        cursor = cursor_from(request.cursor) if request.cursor else None
+        cursor = decode_cursor(request.cursor) if request.cursor else None
         if request.cursor and cursor is None:
             return LogsReply(request.id, (), request.cursor, True, "bad-cursor")
         loop = asyncio.get_running_loop()
@@ -125,7 +125,7 @@ class Logs:
             found = await asyncio.to_thread(self._read, request.allocation, cursor, request.lines_max, live)
             if found is None and not live:
                 return LogsReply(request.id, (), request.cursor, True, "no-logs")
-            text = cursor_text(found.cursor) if found else request.cursor
+            text = encode_cursor(found.cursor) if found else request.cursor
             ended = found is not None and found.exhausted and not live
             if ended or (found is not None and found.lines) or loop.time() >= deadline:
                 current = found is None or found.exhausted

@@ -22,11 +22,11 @@ from scheduler.model import DISK_PRESSURE, Taint, TaintEffect
 
 log = structlog.get_logger(__name__)
 
-FULL: Final = Taint(DISK_PRESSURE, "", TaintEffect.NO_SCHEDULE)
+DISK_PRESSURE_TAINT: Final = Taint(DISK_PRESSURE, "", TaintEffect.NO_SCHEDULE)
 FREE_BYTES_MIN: Final = 128 << 20
 FREE_SHARE_MIN: Final = 20
 """On a small disk, 1/N of its size is enough free space."""
-STAYS_S: Final = 60.0
+TAINT_HOLD_S: Final = 60.0
 """How long the taint outlasts a shortage. Workloads that fail on a full disk free space, and would otherwise be placed
 here again immediately.
 """
@@ -42,8 +42,8 @@ def is_full(directory: Path) -> bool:
         disk = os.statvfs(directory)
     except OSError:
         return True
-    few = min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // FREE_SHARE_MIN)
-    return disk.f_bavail * disk.f_frsize < few or (disk.f_files > 0 and disk.f_favail == 0)
+    threshold = min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // FREE_SHARE_MIN)
+    return disk.f_bavail * disk.f_frsize < threshold or (disk.f_files > 0 and disk.f_favail == 0)
 
 
 class DiskPressure:
@@ -60,8 +60,8 @@ class DiskPressure:
     def taints(self, now_s: float) -> tuple[Taint, ...]:
         """Return the disk-pressure taint, if it applies at monotonic time `now_s`."""
         if self._is_full():
-            self._until_s = now_s + STAYS_S
-        return (FULL,) if now_s < self._until_s else ()
+            self._until_s = now_s + TAINT_HOLD_S
+        return (DISK_PRESSURE_TAINT,) if now_s < self._until_s else ()
 
 
 class DiskCollector:

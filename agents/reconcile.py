@@ -28,7 +28,7 @@ STARTING = "starting"
 RUNNING = "running"
 EXITED = "exited"
 
-ENDED_KEPT = 256
+EXITED_RETAINED_MAX = 256
 """Number of exited attempts whose logs are retained after their exit is committed."""
 
 NOT_FOUND = "the sandboxer no longer finds it"
@@ -66,12 +66,12 @@ class Report(Struct, frozen=True):
 Action = StartWorkload | StopWorkload | ForgetWorkload | Report
 
 
-def stops_of(wanted: Desired, live: tuple[Key, ...]) -> dict[Key, StopOrder]:
+def stops_of(desired: Desired, live: tuple[Key, ...]) -> dict[Key, StopOrder]:
     """Return the set's explicit stop orders. `live` is deliberately ignored (rule 2)."""
-    return {(order.allocation, order.epoch): order for order in wanted.stops}
+    return {(order.allocation, order.epoch): order for order in desired.stops}
 
 
-def _better_known(status: AllocationStatus, before: AllocationStatus | None) -> AllocationStatus:
+def _keep_known_exit(status: AllocationStatus, before: AllocationStatus | None) -> AllocationStatus:
     """Keep an exit status that an earlier sandboxer reported but did not get to journal."""
     seen = before.exit if before is not None and before.state == EXITED else None
     unknown = status.exit is not None and not status.exit.status_known
@@ -98,8 +98,8 @@ class Reconciler:
         self._records: dict[Key, AllocationStatus] = {}
         self._starting: dict[Key, None] = {}
         self._fenced: dict[Key, None] = {}
-        self._settled: dict[Key, int] = {}
-        self._kept: dict[Key, AllocationStatus] = {}
+        self._exit_committed: dict[Key, int] = {}
+        self._retained: dict[Key, AllocationStatus] = {}
         self._newest: dict[str, int] = {}
         self._sequence = 0
         self._registration = 0
@@ -116,7 +116,7 @@ class Reconciler:
 
     def live_epochs(self, allocation: str) -> tuple[int, ...]:
         """Return the epochs of `allocation` that are live, or assigned and not yet started."""
-        waiting = [key for key in self._assignments if key not in self._records and key not in self._settled]
+        waiting = [key for key in self._assignments if key not in self._records and key not in self._exit_committed]
         return tuple(epoch for name, epoch in (*self.live(), *waiting) if name == allocation)
 
     def storage_requests(self) -> dict[Key, int]:
@@ -124,57 +124,57 @@ class Reconciler:
         requests = dict.fromkeys(self.live(), 0)
         for key, assignment in self._assignments.items():
             if key in requests or self._may_start(key):
-                requests[key] = assignment.booked.storage_bytes
+                requests[key] = assignment.requests.storage_bytes
         return requests
 
-    def can_take(self, wanted: Desired) -> bool:
+    def can_apply(self, desired: Desired) -> bool:
         """Return whether `desired` is a full set, or a delta against the current set."""
-        return not wanted.since or (wanted.generation, wanted.since) == self._seen
+        return not desired.since or (desired.generation, desired.since) == self._seen
 
-    def desired(self, wanted: Desired) -> tuple[Action, ...]:
+    def apply_desired(self, desired: Desired) -> tuple[Action, ...]:
         """Apply a full set, a delta, or one page of either. Return no actions if it is stale (rule 1).
 
         Until the last page arrives, no attempt is reported as unknown and no exited attempt is pruned, because a later
         page may list it.
         """
-        assert self.can_take(wanted), "a delta must apply to the current set"
-        stamp = (wanted.generation, wanted.index)
-        if stamp < self._seen:
+        assert self.can_apply(desired), "a delta must apply to the current set"
+        version = (desired.generation, desired.index)
+        if version < self._seen:
             return ()
-        if wanted.since:
-            wanted = self._whole(wanted)
-        anew = self._all_told_anew() if 0 <= self._seen[0] < wanted.generation else ()
-        earlier = self._assignments if self._partial and stamp == self._seen else {}
-        self._seen, self._partial = stamp, wanted.more
-        self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in wanted.assignments}}
-        self._stops = stops_of(wanted, self.live())
-        self._registration = wanted.registration
+        if desired.since:
+            desired = self._apply_delta(desired)
+        resent = self._report_all_again() if 0 <= self._seen[0] < desired.generation else ()
+        earlier = self._assignments if self._partial and version == self._seen else {}
+        self._seen, self._partial = version, desired.more
+        self._assignments = {**earlier, **{(item.allocation, item.epoch): item for item in desired.assignments}}
+        self._stops = stops_of(desired, self.live())
+        self._registration = desired.registration
         if not self._partial:
-            self._prune(wanted.index)
-        told = [Report(self._records[key]) for key in wanted.unsure if self._tells(key)]
-        return (*anew, *told, *self.plan())
+            self._prune(desired.index)
+        unsure_reports = [Report(self._records[key]) for key in desired.unsure if self._is_reportable(key)]
+        return (*resent, *unsure_reports, *self.plan())
 
-    def _all_told_anew(self) -> tuple[Action, ...]:
+    def _report_all_again(self) -> tuple[Action, ...]:
         """Report every known attempt again, including exits that were already committed."""
-        self._records = {**self._kept, **self._records}
-        self._settled = {key: at for key, at in self._settled.items() if key not in self._kept}
-        self._kept = {}
+        self._records = {**self._retained, **self._records}
+        self._exit_committed = {key: at for key, at in self._exit_committed.items() if key not in self._retained}
+        self._retained = {}
         records = sorted(self._records.values(), key=lambda record: record.sequence)
         return tuple(Report(record) for record in records if record.state != STARTING)
 
-    def _whole(self, change: Desired) -> Desired:
+    def _apply_delta(self, delta: Desired) -> Desired:
         """Return the full set that results from applying `delta`."""
-        replaced = dict.fromkeys([*change.gone, *((order.allocation, order.epoch) for order in change.stops)])
+        replaced = dict.fromkeys([*delta.gone, *((order.allocation, order.epoch) for order in delta.stops)])
         kept = [item for key, item in self._assignments.items() if key not in replaced]
         stops = [order for key, order in self._stops.items() if key not in replaced]
-        return structs.replace(change, assignments=(*kept, *change.assignments), stops=(*stops, *change.stops))
+        return structs.replace(delta, assignments=(*kept, *delta.assignments), stops=(*stops, *delta.stops))
 
-    def _tells(self, key: Key) -> bool:
+    def _is_reportable(self, key: Key) -> bool:
         """Return whether the attempt is running or exited. A starting attempt is reported once it gets further."""
         record = self._records.get(key)
         return record is not None and record.state != STARTING
 
-    def adopted(self, records: Iterable[AllocationStatus], sequence: int) -> tuple[Action, ...]:
+    def adopt(self, records: Iterable[AllocationStatus], sequence: int) -> tuple[Action, ...]:
         """Replace all records with the sandboxer's list, after connecting to it.
 
         A live attempt that is missing from the list is reported as lost. Requests that were in flight on the previous
@@ -190,14 +190,14 @@ class Reconciler:
         self._fenced = {key: None for key in self._fenced if key not in self._stops}
         actions: list[Action] = []
         for status in sorted(records, key=lambda record: record.sequence):
-            actions.extend(self._observe(_better_known(status, before.get((status.allocation, status.epoch)))))
+            actions.extend(self._observe(_keep_known_exit(status, before.get((status.allocation, status.epoch)))))
         for key, status in before.items():
             if key not in self._records:
-                gone = status if status.state == EXITED else self._ended(key, ExitReason.LOST, NOT_FOUND, status)
+                gone = status if status.state == EXITED else self._exit_report(key, ExitReason.LOST, NOT_FOUND, status)
                 actions.extend(self._observe(gone))
         return (*actions, *self.plan())
 
-    def observed(self, status: AllocationStatus) -> tuple[Action, ...]:
+    def observe(self, status: AllocationStatus) -> tuple[Action, ...]:
         """Apply one sandboxer event. Duplicate and stale events are ignored."""
         actions = self._observe(status)
         if not actions or status.state != EXITED:
@@ -207,30 +207,30 @@ class Reconciler:
     def never_started(self, allocation: str, epoch: int) -> tuple[Action, ...]:
         """Report an attempt as stopped after the sandboxer fenced it without ever having started it."""
         key = (allocation, epoch)
-        return self.observed(self._ended(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
+        return self.observe(self._exit_report(key, ExitReason.STOPPED, NEVER_STARTED, self._records.get(key)))
 
-    def refused(self, allocation: str, epoch: int, why: str, *, retry: bool) -> tuple[Action, ...]:
+    def start_rejected(self, allocation: str, epoch: int, detail: str, *, retry: bool) -> tuple[Action, ...]:
         """Handle a rejected start. With `retry`, the next `plan` starts it again; otherwise its exit is reported."""
         key = (allocation, epoch)
         self._starting.pop(key, None)
         if retry:
             return ()
         reason = ExitReason.STOPPED if key in self._stops else ExitReason.START_FAILED
-        return self.observed(self._ended(key, reason, why, self._records.get(key)))
+        return self.observe(self._exit_report(key, reason, detail, self._records.get(key)))
 
     def committed(self, reports: Iterable[AllocationStatus], index: int) -> tuple[Action, ...]:
         """Record that `reports` were committed at `index`, and forget the oldest exited attempts."""
         actions: list[Action] = []
         for status in reports:
             key = (status.allocation, status.epoch)
-            if status.state != EXITED or key in self._settled:
+            if status.state != EXITED or key in self._exit_committed:
                 continue
             self._records.pop(key, None)
-            self._settled[key] = index
-            self._kept[key] = status
-        while len(self._kept) > ENDED_KEPT:
-            oldest = next(iter(self._kept))
-            del self._kept[oldest]
+            self._exit_committed[key] = index
+            self._retained[key] = status
+        while len(self._retained) > EXITED_RETAINED_MAX:
+            oldest = next(iter(self._retained))
+            del self._retained[oldest]
             actions.append(ForgetWorkload(*oldest))
         return tuple(actions)
 
@@ -238,15 +238,15 @@ class Reconciler:
         """Return running attempts that are in no set (rule 5), except those newer than the current set."""
         if self._partial:
             return ()
-        strangers = [key for key in self._records if key not in self._assignments and key not in self._stops]
+        unlisted = [key for key in self._records if key not in self._assignments and key not in self._stops]
         return tuple(
-            key for key in sorted(strangers) if self._records[key].state != EXITED and key[1] <= self.known_index
+            key for key in sorted(unlisted) if self._records[key].state != EXITED and key[1] <= self.known_index
         )
 
     def _observe(self, status: AllocationStatus) -> tuple[Action, ...]:
         key = (status.allocation, status.epoch)
         before = self._records.get(key)
-        if key in self._settled or (before is not None and before.sequence >= status.sequence):
+        if key in self._exit_committed or (before is not None and before.sequence >= status.sequence):
             return ()
         if before is not None and before.state == EXITED:
             return ()
@@ -254,8 +254,8 @@ class Reconciler:
         self._sequence = max(self._sequence, status.sequence)
         self._newest[key[0]] = max(self._newest.get(key[0], 0), key[1])
         self._records[key] = status
-        told = before is not None and before.state == status.state
-        return () if told or status.state == STARTING else (Report(status),)
+        already_reported = before is not None and before.state == status.state
+        return () if already_reported or status.state == STARTING else (Report(status),)
 
     def plan(self) -> tuple[Action, ...]:
         """Return the stops and starts that the desired set requires and that have not been issued yet.
@@ -276,25 +276,27 @@ class Reconciler:
     def _must_stop(self, key: Key) -> bool:
         record = self._records.get(key)
         ended = record is not None and record.state == EXITED
-        return not ended and key not in self._fenced and key not in self._settled
+        return not ended and key not in self._fenced and key not in self._exit_committed
 
     def _may_start(self, key: Key) -> bool:
-        if key in self._records or key in self._starting or key in self._fenced or key in self._settled:
+        if key in self._records or key in self._starting or key in self._fenced or key in self._exit_committed:
             return False
         return self._newest.get(key[0], 0) < key[1]
 
     def _prune(self, index: int) -> None:
         """Forget committed exits once a set at or after their commit index no longer lists them."""
-        for key in [key for key, at in self._settled.items() if at <= index]:
+        for key in [key for key, at in self._exit_committed.items() if at <= index]:
             if key not in self._assignments and key not in self._stops:
-                del self._settled[key]
+                del self._exit_committed[key]
                 if self._newest.get(key[0]) == key[1]:
                     del self._newest[key[0]]
                 self._fenced.pop(key, None)
 
-    def _ended(self, key: Key, reason: ExitReason, why: str, before: AllocationStatus | None) -> AllocationStatus:
+    def _exit_report(
+        self, key: Key, reason: ExitReason, detail: str, before: AllocationStatus | None
+    ) -> AllocationStatus:
         """Build an exit report, with unknown exit status, for an exit that the sandboxer will not report."""
         pid, cgroup = (before.pid, before.cgroup) if before is not None else (0, "")
         return AllocationStatus(
-            key[0], key[1], self._sequence + 1, EXITED, pid, cgroup, Exit(None, None, reason, False, why)
+            key[0], key[1], self._sequence + 1, EXITED, pid, cgroup, Exit(None, None, reason, False, detail)
         )

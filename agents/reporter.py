@@ -30,25 +30,25 @@ class Reporter:
     """
 
     def __init__(self) -> None:
-        self._waiting: deque[AllocationStatus] = deque()
-        self._flying: Status | None = None
+        self._queue: deque[AllocationStatus] = deque()
+        self._in_flight: Status | None = None
         self._sent_at: float | None = None
         self._number = 0
-        self._told: dict[Key, int] = {}
+        self._unknown_reported_at: dict[Key, int] = {}
 
     @property
     def outstanding(self) -> int:
         """Number of reports not yet known to be committed."""
-        return len(self._waiting) + (len(self._flying.reports) if self._flying else 0)
+        return len(self._queue) + (len(self._in_flight.reports) if self._in_flight else 0)
 
     def add(self, status: AllocationStatus) -> None:
         """Append a report to the queue."""
-        self._waiting.append(status)
+        self._queue.append(status)
 
-    def session_began(self) -> None:
+    def session_started(self) -> None:
         """Prepare for a new session: resend the in-flight message and report unknown attempts again."""
         self._sent_at = None
-        self._told = {}
+        self._unknown_reported_at = {}
 
     def sandboxer_changed(self) -> None:
         """Drop all reports from the previous sandboxer. The reconciler reports everything again after adoption.
@@ -56,8 +56,8 @@ class Reporter:
         A new sandboxer restarts its sequence numbers. An old report accepted under the new registration would make the
         cluster ignore later reports with lower numbers.
         """
-        self._waiting.clear()
-        self._flying = None
+        self._queue.clear()
+        self._in_flight = None
         self._sent_at = None
 
     def next(self, now_s: float, *, known_index: int, unknown: Sequence[Key]) -> Status | None:
@@ -65,35 +65,35 @@ class Reporter:
 
         Each `unknown` attempt is reported once per `known_index`. A later desired set then assigns or stops it.
         """
-        if self._flying is None:
-            self._make(known_index, unknown)
+        if self._in_flight is None:
+            self._build_message(known_index, unknown)
         if self.due_in(now_s) != 0:  # same value that callers sleep on; rounding could make them spin
             return None
         self._sent_at = now_s
-        return self._flying
+        return self._in_flight
 
     def due_in(self, now_s: float) -> float | None:
         """Return the seconds until the in-flight message must be resent, or None if there is none."""
-        if self._flying is None:
+        if self._in_flight is None:
             return None
         return 0.0 if self._sent_at is None else max(0.0, self._sent_at + RESEND_S - now_s)
 
     def committed(self, number: int) -> tuple[AllocationStatus, ...]:
         """Complete status message `number` and return its reports. Return () if it is not the one in flight."""
-        if self._flying is None or self._flying.number != number:
+        if self._in_flight is None or self._in_flight.number != number:
             return ()
-        reports = self._flying.reports
-        self._flying = None
+        reports = self._in_flight.reports
+        self._in_flight = None
         self._sent_at = None
         return reports
 
-    def _make(self, known_index: int, unknown: Sequence[Key]) -> None:
-        news = tuple(key for key in unknown if self._told.get(key, -1) < known_index)[:UNKNOWN_MAX]
-        if not self._waiting and not news:
+    def _build_message(self, known_index: int, unknown: Sequence[Key]) -> None:
+        unreported = tuple(key for key in unknown if self._unknown_reported_at.get(key, -1) < known_index)[:UNKNOWN_MAX]
+        if not self._queue and not unreported:
             return
-        count = min(REPORTS_MAX, len(self._waiting))
-        reports = tuple(self._waiting.popleft() for _ in range(count))
+        count = min(REPORTS_MAX, len(self._queue))
+        reports = tuple(self._queue.popleft() for _ in range(count))
         self._number += 1
-        self._told = {key: at for key, at in self._told.items() if key in unknown}
-        self._told.update(dict.fromkeys(news, known_index))
-        self._flying = Status(self._number, known_index, reports, news)
+        self._unknown_reported_at = {key: at for key, at in self._unknown_reported_at.items() if key in unknown}
+        self._unknown_reported_at.update(dict.fromkeys(unreported, known_index))
+        self._in_flight = Status(self._number, known_index, reports, unreported)

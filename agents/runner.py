@@ -27,14 +27,14 @@ from agents.reconcile import (
 from agents.reporter import Reporter
 from agents.sandbox_client import SandboxClient, SandboxerRefused, WorkloadRecord
 from agents.sandboxer import terms
-from agents.usage import UsageBook
+from agents.usage import UsageTracker
 from scheduler.commands import AllocationStatus
 from scheduler.model import Exit
 from scheduler.session import Assignment
 
 log = structlog.get_logger(__name__)
 
-STARTS_AT_ONCE = 64
+CONCURRENT_STARTS_MAX = 64
 RETRY_S = 0.5
 COLLECT_INTERVAL_S = 1.0
 JOURNAL_RETRY_TIMEOUT_S = 10.0
@@ -45,17 +45,23 @@ DETAIL_CHARS_MAX = 512
 _STATES = {"starting": STARTING, "running": RUNNING, "stopping": RUNNING, "exited": EXITED}
 
 
-def status_of(record: WorkloadRecord) -> AllocationStatus:
+def to_status(record: WorkloadRecord) -> AllocationStatus:
     """Convert a sandboxer record to a status report."""
-    how = record.exit
-    if how is not None and len(how.detail) > DETAIL_CHARS_MAX:
-        how = Exit(how.code, how.signal, how.reason, how.status_known, how.detail[:DETAIL_CHARS_MAX])
+    exit_info = record.exit
+    if exit_info is not None and len(exit_info.detail) > DETAIL_CHARS_MAX:
+        exit_info = Exit(
+            exit_info.code,
+            exit_info.signal,
+            exit_info.reason,
+            exit_info.status_known,
+            exit_info.detail[:DETAIL_CHARS_MAX],
+        )
     return AllocationStatus(
-        record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, how
+        record.allocation, record.epoch, record.sequence, _STATES[record.state], record.pid, record.cgroup, exit_info
     )
 
 
-class Runner:
+class AllocRunner:
     """Drive one sandboxer connection until it ends.
 
     `emit` records a trace event. `on_report` is called after reports are queued.
@@ -66,10 +72,10 @@ class Runner:
         client: SandboxClient,
         reconciler: Reconciler,
         reporter: Reporter,
-        usage: UsageBook,
+        usage: UsageTracker,
         *,
         emit: Callable[..., Any],
-        changed: Callable[[], None],
+        on_report: Callable[[], None],
         collector: DiskCollector | None,
     ) -> None:
         self._collector = collector
@@ -78,13 +84,13 @@ class Runner:
         self._reporter = reporter
         self._usage = usage
         self._emit = emit
-        self._changed = changed
+        self._on_report = on_report
         self._pending: tuple[Action, ...] = ()
         self._tasks: asyncio.TaskGroup | None = None
-        self._turns = asyncio.Semaphore(STARTS_AT_ONCE)
+        self._start_slots = asyncio.Semaphore(CONCURRENT_STARTS_MAX)
         self._retry: asyncio.TimerHandle | None = None
-        self._waits_for_lease = False
-        self._unwritten_s: float | None = None
+        self._waiting_for_lease = False
+        self._journal_failed_since_s: float | None = None
         """Loop time at which starts began to fail on an unwritable journal."""
         self._lease = 0, 0
         """(deadline_ns, registration) of the last confirmed heartbeat."""
@@ -102,18 +108,18 @@ class Runner:
                 )  # fmt: skip
         if records:
             log.info("workloads adopted", records=len(records), sandboxer=self._client.incarnation)
-        statuses = [status_of(record) for record in records]
-        self._pending = self._reconciler.adopted(statuses, self._client.hello.sequence)
+        statuses = [to_status(record) for record in records]
+        self._pending = self._reconciler.adopt(statuses, self._client.hello.sequence)
 
     async def run(self, usage_s: float) -> None:
         """Run until cancelled. Raises an exception group with SandboxerGone if the connection ends."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 self._tasks = tasks
-                self.take(self._pending)
-                tasks.create_task(self._follow())
+                self.submit(self._pending)
+                tasks.create_task(self._watch_events())
                 tasks.create_task(self._renew())
-                tasks.create_task(self._measure(usage_s))
+                tasks.create_task(self._sample_usage(usage_s))
                 if self._collector is not None:
                     tasks.create_task(self._collect(self._collector))
         finally:
@@ -121,7 +127,7 @@ class Runner:
             if self._retry is not None:
                 self._retry.cancel()
 
-    def take(self, actions: Iterable[Action]) -> None:
+    def submit(self, actions: Iterable[Action]) -> None:
         """Start executing `actions` in order, without waiting. While disconnected, only reports are kept."""
         reported = False
         for action in actions:
@@ -129,11 +135,11 @@ class Runner:
                 self._reporter.add(action.status)
                 reported = True
             elif self._tasks is not None:
-                self._tasks.create_task(self._carry_out(action))
+                self._tasks.create_task(self._execute(action))
         if reported:
-            self._changed()
+            self._on_report()
 
-    async def _carry_out(self, action: Action) -> None:
+    async def _execute(self, action: Action) -> None:
         match action:
             case StartWorkload():
                 await self._start(action)
@@ -155,15 +161,15 @@ class Runner:
                 await self._client.renew(*self._lease)
             except SandboxerRefused as error:
                 log.error("sandboxer rejected the lease", code=error.reason, why=error.message)
-            if self._retry is not None and self._waits_for_lease:
+            if self._retry is not None and self._waiting_for_lease:
                 self._retry.cancel()
-                self._plan_again()
+                self._replan()
 
     async def _start(self, order: StartWorkload) -> None:
         assignment = order.assignment
         if self._collector is not None:  # the scheduler counts the storage of ended attempts as free
-            await self._collector.before_start(self._reconciler.storage_requests, assignment.booked.storage_bytes)
-        async with self._turns:
+            await self._collector.before_start(self._reconciler.storage_requests, assignment.requests.storage_bytes)
+        async with self._start_slots:
             if not self.starts_allowed:
                 return
             try:
@@ -171,38 +177,38 @@ class Runner:
                     assignment, generation=order.generation, registration=order.registration
                 )
             except SandboxerRefused as error:
-                await self._start_refused(assignment, error)
+                await self._start_rejected(assignment, error)
                 return
-        self._unwritten_s = None
-        self.take(self._reconciler.observed(status_of(record)))
+        self._journal_failed_since_s = None
+        self.submit(self._reconciler.observe(to_status(record)))
 
-    async def _start_refused(self, assignment: Assignment, error: SandboxerRefused) -> None:
-        retry = error.retry_may_help and not await self._is_given_back(assignment, error)
-        self._waits_for_lease = self._waits_for_lease or error.reason == terms.NO_LEASE
+    async def _start_rejected(self, assignment: Assignment, error: SandboxerRefused) -> None:
+        retry = error.retry_may_help and not await self._give_up_on_journal(assignment, error)
+        self._waiting_for_lease = self._waiting_for_lease or error.reason == terms.LEASE_REQUIRED
         log.warning(
             "start rejected", allocation=assignment.allocation, epoch=assignment.epoch, code=error.reason,
             why=error.message, retry=retry,
         )  # fmt: skip
-        why = f"{error.reason}: {error.message}"[:DETAIL_CHARS_MAX]
-        self.take(self._reconciler.refused(assignment.allocation, assignment.epoch, why, retry=retry))
+        detail = f"{error.reason}: {error.message}"[:DETAIL_CHARS_MAX]
+        self.submit(self._reconciler.start_rejected(assignment.allocation, assignment.epoch, detail, retry=retry))
         if retry and self._retry is None:
-            self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._plan_again)
+            self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._replan)
 
-    async def _is_given_back(self, assignment: Assignment, error: SandboxerRefused) -> bool:
+    async def _give_up_on_journal(self, assignment: Assignment, error: SandboxerRefused) -> bool:
         """Fence the attempt and return True if the journal has been unwritable for too long."""
         if error.reason != terms.JOURNAL_FAILED:
             return False
         now_s = asyncio.get_running_loop().time()
-        self._unwritten_s = now_s if self._unwritten_s is None else self._unwritten_s
-        if now_s - self._unwritten_s < JOURNAL_RETRY_TIMEOUT_S:
+        self._journal_failed_since_s = now_s if self._journal_failed_since_s is None else self._journal_failed_since_s
+        if now_s - self._journal_failed_since_s < JOURNAL_RETRY_TIMEOUT_S:
             return False
         await self._client.stop(assignment.allocation, assignment.epoch)
         return True
 
-    def _plan_again(self) -> None:
+    def _replan(self) -> None:
         self._retry = None
-        self._waits_for_lease = False
-        self.take(self._reconciler.plan())
+        self._waiting_for_lease = False
+        self.submit(self._reconciler.plan())
 
     async def _stop(self, allocation: str, epoch: int) -> None:
         try:
@@ -212,9 +218,9 @@ class Runner:
             log.warning("stop rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
             return
         if record is None or record.epoch != epoch:
-            self.take(self._reconciler.never_started(allocation, epoch))
+            self.submit(self._reconciler.never_started(allocation, epoch))
         else:
-            self.take(self._reconciler.observed(status_of(record)))
+            self.submit(self._reconciler.observe(to_status(record)))
 
     async def _forget(self, allocation: str, epoch: int) -> None:
         try:
@@ -222,18 +228,18 @@ class Runner:
         except SandboxerRefused as error:
             log.warning("forget rejected", allocation=allocation, epoch=epoch, code=error.reason, why=error.message)
 
-    async def _follow(self) -> None:
+    async def _watch_events(self) -> None:
         async for event in self._client.events():
             if event.kind == "oom":
                 log.warning("out of memory", allocation=event.record.allocation, epoch=event.record.epoch)
-            self.take(self._reconciler.observed(status_of(event.record)))
+            self.submit(self._reconciler.observe(to_status(event.record)))
 
     async def _collect(self, collector: DiskCollector) -> None:
         while True:
             await collector.collect(self._reconciler.storage_requests)
             await asyncio.sleep(COLLECT_INTERVAL_S)
 
-    async def _measure(self, usage_s: float) -> None:
+    async def _sample_usage(self, usage_s: float) -> None:
         while True:
-            self._usage.take((await self._client.usage()).workloads)
+            self._usage.update((await self._client.usage()).workloads)
             await asyncio.sleep(usage_s)

@@ -14,7 +14,7 @@ READS_PER_WAKE = 64
 class Channel(Protocol):
     """An ordered, two-way message channel to the sandboxer. The simulator has its own implementation."""
 
-    def open(self, take: Callable[[dict[str, Any]], None], ended: Callable[[str], None]) -> None:
+    def open(self, on_message: Callable[[dict[str, Any]], None], on_closed: Callable[[str], None]) -> None:
         """Start receiving. `on_closed` is called once with a reason, unless this side closed the channel."""
         ...
 
@@ -35,12 +35,12 @@ class SocketChannel:
         self._loop = asyncio.get_running_loop()
         self._outbox: deque[bytes] = deque()
         self._closed = False
-        self._take: Callable[[dict[str, Any]], None]
-        self._ended: Callable[[str], None]
+        self._on_message: Callable[[dict[str, Any]], None]
+        self._on_closed: Callable[[str], None]
 
-    def open(self, take: Callable[[dict[str, Any]], None], ended: Callable[[str], None]) -> None:
+    def open(self, on_message: Callable[[dict[str, Any]], None], on_closed: Callable[[str], None]) -> None:
         """See `Channel.open`."""
-        self._take, self._ended = take, ended
+        self._on_message, self._on_closed = on_message, on_closed
         self._loop.add_reader(self._sock.fileno(), self._readable)
 
     def send(self, message: dict[str, Any]) -> None:
@@ -68,7 +68,7 @@ class SocketChannel:
             self._loop.add_writer(self._sock.fileno(), self._writable)
             return
         except (OSError, protocol.ProtocolError) as error:
-            self._end(f"sending failed: {error}")
+            self._fail(f"sending failed: {error}")
             return
         self._loop.remove_writer(self._sock.fileno())
 
@@ -79,15 +79,15 @@ class SocketChannel:
                     return
                 message = protocol.receive(self._sock)
                 if message is None:
-                    self._end("the sandboxer closed the connection")
+                    self._fail("the sandboxer closed the connection")
                     return
-                self._take(message)
+                self._on_message(message)
         except BlockingIOError:
             return
         except (OSError, protocol.ProtocolError) as error:
-            self._end(f"receiving failed: {error!r}")
+            self._fail(f"receiving failed: {error!r}")
 
-    def _end(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         if not self._closed:
             self.close()
-            self._ended(why)
+            self._on_closed(reason)

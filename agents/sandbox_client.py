@@ -131,12 +131,12 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
         "attempt": assignment.attempt,
         "job": f"{workload.namespace}/{workload.job}",
         "command": list(workload.command),
-        "env": {**workload.env, **_devices(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
+        "env": {**workload.env, **_gpu_environment(assignment.gpus), "SKERRY_FENCING_TOKEN": token},
         "cpu_millicores": workload.limits.cpu_millicores,
         "memory_bytes": workload.limits.memory_bytes,
         "pids": workload.limits.pids,
-        "cpu_booked_millicores": assignment.booked.cpu_millicores,
-        "memory_booked_bytes": assignment.booked.memory_bytes,
+        "cpu_booked_millicores": assignment.requests.cpu_millicores,
+        "memory_booked_bytes": assignment.requests.memory_bytes,
         "grace_ms": workload.grace_s * 1000,
         "active_deadline_ms": workload.active_deadline_s * 1000,
         "on_disconnect": workload.on_disconnect,
@@ -145,7 +145,7 @@ def spec_of(assignment: Assignment, generation: int = 0) -> dict[str, Any]:
     }
 
 
-def _devices(gpus: tuple[int, ...]) -> dict[str, str]:
+def _gpu_environment(gpus: tuple[int, ...]) -> dict[str, str]:
     """Return the environment variables that restrict a workload to its assigned GPUs."""
     listed = ",".join(map(str, gpus))
     return {"NVIDIA_VISIBLE_DEVICES": listed, "CUDA_VISIBLE_DEVICES": listed} if gpus else {}
@@ -158,12 +158,12 @@ class SandboxClient:
         self._channel = channel
         self._clocks = clocks
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._pending: dict[int, asyncio.Future[dict[str, Any]]] = {}
         self._next_id = 1
         self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(EVENTS_MAX)
-        self._gone: str | None = None
+        self._close_reason: str | None = None
         self.hello: SandboxerHello
-        channel.open(self._received, self._end)
+        channel.open(self._on_message, self._disconnect)
 
     @classmethod
     async def connect(
@@ -181,14 +181,14 @@ class SandboxClient:
             SandboxerRefused: The sandboxer uses another protocol version.
         """
 
-        async def opened() -> Channel:
+        async def open_channel() -> Channel:
             return SocketChannel(await open_socket(directory, options if start_if_absent else None))
 
-        return await cls.over(opened, clocks=clocks, again=start_if_absent)
+        return await cls.connect_with(open_channel, clocks=clocks, retry=start_if_absent)
 
     @classmethod
-    async def over(
-        cls, opened: Callable[[], Awaitable[Channel]], *, clocks: TraceClocks | None = None, again: bool = True
+    async def connect_with(
+        cls, open_channel: Callable[[], Awaitable[Channel]], *, clocks: TraceClocks | None = None, retry: bool = True
     ) -> Self:
         """Connect over a channel from `open_channel`. With `retry`, reopen it if it closes before the hello.
 
@@ -198,13 +198,13 @@ class SandboxClient:
         """
         deadline = asyncio.get_running_loop().time() + CONNECT_TIMEOUT_S
         while True:
-            client = cls(await opened(), clocks)
+            client = cls(await open_channel(), clocks)
             try:
-                answer = await client._request("hello", protocol=protocol.PROTOCOL_VERSION)
-                client.hello = msgspec.convert(answer, SandboxerHello)
+                response = await client._request("hello", protocol=protocol.PROTOCOL_VERSION)
+                client.hello = msgspec.convert(response, SandboxerHello)
             except SandboxerGone:  # it was shutting down; a retry can launch a new one
                 await client.close()
-                if not again or asyncio.get_running_loop().time() > deadline:
+                if not retry or asyncio.get_running_loop().time() > deadline:
                     raise
             except BaseException:
                 await client.close()
@@ -227,8 +227,8 @@ class SandboxClient:
             SandboxerRefused: Retryable for epoch-busy, no-lease, journal-failed and shutting-down. Final for
                 stale-epoch, spec-changed and bad-request.
         """
-        answer = await self._request("start", spec=spec_of(assignment, generation), registration=registration)
-        return msgspec.convert(answer["record"], WorkloadRecord)
+        response = await self._request("start", spec=spec_of(assignment, generation), registration=registration)
+        return msgspec.convert(response["record"], WorkloadRecord)
 
     async def renew(self, deadline_ns: int, registration: int) -> None:
         """Extend the node's lease to `deadline_ns` (CLOCK_BOOTTIME). Neither value ever decreases."""
@@ -241,8 +241,8 @@ class SandboxClient:
         The exit arrives later as an event.
         """
         grace_ms = None if grace_s is None else int(grace_s * 1000)
-        answer = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
-        record = answer["record"]
+        response = await self._request("stop", allocation=allocation, epoch=epoch, grace_ms=grace_ms)
+        record = response["record"]
         return None if record is None else msgspec.convert(record, WorkloadRecord)
 
     async def list(self) -> list[WorkloadRecord]:
@@ -251,8 +251,8 @@ class SandboxClient:
 
     async def usage(self) -> Usage:
         """Return the current resource usage of the running workloads."""
-        answer = await self._request("usage")
-        return msgspec.convert({"workloads": answer["workloads"], "node": answer["node"]}, Usage)
+        response = await self._request("usage")
+        return msgspec.convert({"workloads": response["workloads"], "node": response["node"]}, Usage)
 
     async def forget(self, allocation: str, epoch: int) -> None:
         """Delete an exited attempt's record and output, if any. Its epoch stays fenced.
@@ -276,49 +276,49 @@ class SandboxClient:
             event = await self._events.get()
             if event is None:
                 self._events.put_nowait(None)
-                raise SandboxerGone(self._gone or "the sandboxer's connection ended")
+                raise SandboxerGone(self._close_reason or "the sandboxer's connection ended")
             yield event
 
     async def close(self) -> None:
         """Disconnect. The sandboxer and its workloads keep running."""
-        self._end("closed by this agent")
+        self._disconnect("closed by this agent")
 
     async def _request(self, op: str, *, timeout_s: float | None = REQUEST_TIMEOUT_S, **fields: Any) -> dict[str, Any]:
-        if self._gone is not None:
-            raise SandboxerGone(self._gone)
+        if self._close_reason is not None:
+            raise SandboxerGone(self._close_reason)
         number = self._next_id
         self._next_id += 1
         message = {"op": op, "id": number, **fields}
         if self._clocks is not None:
             _, message["lc"], message["hlc"] = self._clocks.stamp_send()
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
-        self._waiting[number] = future
+        self._pending[number] = future
         self._channel.send(message)
         try:
             async with asyncio.timeout(timeout_s):
-                answer = await future
+                response = await future
         except TimeoutError:
             raise SandboxerGone(f"the sandboxer did not answer {op} within {timeout_s} s") from None
         finally:
-            self._waiting.pop(number, None)
-        if not answer.get("ok"):
+            self._pending.pop(number, None)
+        if not response.get("ok"):
             raise SandboxerRefused(
-                str(answer.get("code")),
-                str(answer.get("message")),
-                hint=str(answer.get("hint", "")),
-                retryable=bool(answer.get("retryable")),
+                str(response.get("code")),
+                str(response.get("message")),
+                hint=str(response.get("hint", "")),
+                retryable=bool(response.get("retryable")),
             )
-        return answer
+        return response
 
-    def _received(self, message: dict[str, Any]) -> None:
-        if self._gone is not None:
+    def _on_message(self, message: dict[str, Any]) -> None:
+        if self._close_reason is not None:
             return
         try:
-            self._take(message)
+            self._dispatch(message)
         except (msgspec.ValidationError, asyncio.QueueFull) as error:
-            self._end(f"receiving failed: {error!r}")
+            self._disconnect(f"receiving failed: {error!r}")
 
-    def _take(self, message: dict[str, Any]) -> None:
+    def _dispatch(self, message: dict[str, Any]) -> None:
         if self._clocks is not None and "hlc" in message:
             self._clocks.observe(*msgspec.convert((message.get("lc", 0), message["hlc"]), tuple[int, int]))
         if "ev" in message:
@@ -327,16 +327,16 @@ class SandboxClient:
                 raise asyncio.QueueFull
             self._events.put_nowait(WorkloadEvent(str(message["ev"]), int(message["sequence"]), record))
             return
-        future = self._waiting.get(message.get("re", -1))
+        future = self._pending.get(message.get("re", -1))
         if future is not None and not future.done():
             future.set_result(message)
 
-    def _end(self, why: str) -> None:
-        if self._gone is not None:
+    def _disconnect(self, reason: str) -> None:
+        if self._close_reason is not None:
             return
-        self._gone = why
+        self._close_reason = reason
         self._channel.close()
-        for future in self._waiting.values():
+        for future in self._pending.values():
             if not future.done():
-                future.set_exception(SandboxerGone(why))
+                future.set_exception(SandboxerGone(reason))
         self._events.put_nowait(None)

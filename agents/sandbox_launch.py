@@ -49,12 +49,12 @@ async def open_socket(directory: Path, options: SandboxerOptions | None) -> sock
         reason = str(error)
     if options is None:
         raise SandboxerUnavailable(f"no sandboxer is listening in {directory}: {reason}", hint="start an agent there")
-    failed = await asyncio.to_thread(launch, directory, options)
+    failure = await asyncio.to_thread(launch, directory, options)
     try:  # even if the launch failed: a concurrent launch may have won
         return dial(directory)
     except OSError as error:
         raise SandboxerUnavailable(
-            f"the sandboxer of {directory} did not start: {failed or error}",
+            f"the sandboxer of {directory} did not start: {failure or error}",
             hint=f"see {directory / protocol.LOG_NAME}",
         ) from error
 
@@ -65,7 +65,7 @@ def dial(directory: Path) -> socket.socket:
     try:
         fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            sock.connect(protocol.reachable_path(str(directory), fd))
+            sock.connect(protocol.socket_path(str(directory), fd))
         finally:
             os.close(fd)
         sock.setblocking(False)

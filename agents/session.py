@@ -13,14 +13,14 @@ from typing import Any, Protocol
 import structlog
 
 from agents import lease
-from agents.errors import BadFrame, SessionLost, SessionRejected, sole
+from agents.errors import BadFrame, SessionLost, SessionRejected, unwrap_group
 from cluster.network import Channel, ChannelClosed, Client, DialRefused
 from raft.errors import ProtocolViolation
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.model import Taint
 from scheduler.session import (
     FRAME_BYTES_MAX,
-    OWNER_IS,
+    REDIRECT_PREFIX,
     SESSION_PATH,
     AgentHello,
     Desired,
@@ -41,14 +41,14 @@ from scheduler.session import (
 
 log = structlog.get_logger(__name__)
 
-LOGS_ANSWERED_MAX = 32
+LOG_REQUESTS_MAX = 32
 """Maximum concurrent log requests. Further ones get the error ``overloaded``."""
 SEND_TIMEOUT_S = 5.0
 DIAL_TIMEOUT_S = 2.0
 HELLO_TIMEOUT_S = 5.0
 """Includes the time the replica needs to commit a new registration."""
 GOODBYE_TIMEOUT_S = 0.5
-CLOSE_S = 10.0
+CLOSE_TIMEOUT_S = 10.0
 """Timeout of the WebSocket closing handshake."""
 
 
@@ -70,10 +70,10 @@ class SessionTracer(Protocol):
         ...
 
 
-class Host(Protocol):
+class SessionHandler(Protocol):
     """The agent, as seen by its session: supplies outgoing messages and handles incoming ones."""
 
-    news: asyncio.Event
+    wakeup: asyncio.Event
     """Set when `next_status` may have a message to send."""
 
     def now_ns(self) -> int:
@@ -84,7 +84,7 @@ class Host(Protocol):
         """Build the node's current registration message."""
         ...
 
-    def accepted(self, answer: SessionAccepted) -> None:
+    def on_accepted(self, response: SessionAccepted) -> None:
         """Handle the replica's acceptance. Raise SkerryError to end the session."""
         ...
 
@@ -92,11 +92,11 @@ class Host(Protocol):
         """Build the next numbered heartbeat."""
         ...
 
-    def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
+    def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Handle the confirmation of a heartbeat that was sent at `sent_ns` (CLOCK_BOOTTIME)."""
         ...
 
-    def desired(self, wanted: Desired) -> None:
+    def on_desired(self, desired: Desired) -> None:
         """Handle a desired set: the allocations that this node should run or stop."""
         ...
 
@@ -108,7 +108,7 @@ class Host(Protocol):
         """Return the seconds until `next_status` must be called again, or None to wait for `wakeup`."""
         ...
 
-    def status_committed(self, number: int, index: int) -> None:
+    def on_status_committed(self, number: int, index: int) -> None:
         """Handle the commit of status message `number` at log index `index`."""
         ...
 
@@ -120,17 +120,17 @@ class Host(Protocol):
 class Session:
     """One connection to a replica. Create it with `dial`, then call `run`."""
 
-    def __init__(self, channel: Channel, peer: str, host: Host, tracer: SessionTracer) -> None:
+    def __init__(self, channel: Channel, peer: str, handler: SessionHandler, tracer: SessionTracer) -> None:
         self._channel = channel
         self._peer = peer
-        self._host = host
+        self._handler = handler
         self._tracer = tracer
         self._sent_ns: dict[int, int] = {}
         self._confirmed_ns = 0
         self.lease_ms = 0
         """Lease duration announced by the replica, or 0 if it announced none."""
-        self._beats = 0
-        self._logs_open = 0
+        self._heartbeats_sent = 0
+        self._open_log_requests = 0
         self._replica = ""
         self._taints: tuple[Taint, ...] = ()
         """The taints sent in this session's hello."""
@@ -140,26 +140,26 @@ class Session:
         """ID of the replica that accepted this session, or "" before the handshake."""
         return self._replica
 
-    async def greet(self) -> None:
+    async def handshake(self) -> None:
         """Send the hello and wait for the response.
 
         Raises:
             SessionRejected: The replica rejected the session.
             SessionLost: The replica disconnected or violated the protocol.
         """
-        hello = self._host.hello()
+        hello = self._handler.hello()
         self._taints = hello.taints
         await self._send(hello)
-        answer = await self._receive()
-        if isinstance(answer, SessionRefused):
-            raise SessionRejected(answer.message, hint=answer.hint, refusal=answer.code)
-        if not isinstance(answer, SessionAccepted):
-            raise BadFrame(f"{self._peer} answered the hello with {type(answer).__name__}")
-        self._host.accepted(answer)
-        self._replica = answer.replica
-        self.lease_ms = answer.lease_ms
-        self._tracer.emit("conn", peer=answer.replica, what="opened", why="session")
-        log.info("session opened", replica=answer.replica, address=self._peer, leader=answer.leader)
+        response = await self._receive()
+        if isinstance(response, SessionRefused):
+            raise SessionRejected(response.message, hint=response.hint, refusal=response.code)
+        if not isinstance(response, SessionAccepted):
+            raise BadFrame(f"{self._peer} answered the hello with {type(response).__name__}")
+        self._handler.on_accepted(response)
+        self._replica = response.replica
+        self.lease_ms = response.lease_ms
+        self._tracer.emit("conn", peer=response.replica, what="opened", why="session")
+        log.info("session opened", replica=response.replica, address=self._peer, leader=response.leader)
 
     async def run(self, *, heartbeat_s: float, confirm_timeout_s: float) -> None:
         """Run the session until it ends. Always raises: `SessionLost` if the connection or replica failed.
@@ -168,76 +168,76 @@ class Session:
             heartbeat_s: Heartbeat interval. Capped at a sixth of the lease.
             confirm_timeout_s: How long to go without a confirmed heartbeat. 0 means a third of the lease.
         """
-        heartbeat_s, confirm_timeout_s = lease.pace(self.lease_ms, heartbeat_s, confirm_timeout_s)
-        self._confirmed_ns = self._host.now_ns()
-        why = "closed by this agent"
+        heartbeat_s, confirm_timeout_s = lease.heartbeat_timing(self.lease_ms, heartbeat_s, confirm_timeout_s)
+        self._confirmed_ns = self._handler.now_ns()
+        reason = "closed by this agent"
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._read(tasks))
-                tasks.create_task(self._beat(heartbeat_s, confirm_timeout_s))
-                tasks.create_task(self._report())
+                tasks.create_task(self._read_loop(tasks))
+                tasks.create_task(self._heartbeat_loop(heartbeat_s, confirm_timeout_s))
+                tasks.create_task(self._status_loop())
         except BaseExceptionGroup as group:
-            error = sole(group, SessionLost)
-            why = error.message
+            error = unwrap_group(group, SessionLost)
+            reason = error.message
             raise error from None
         finally:
-            self._tracer.emit("conn", peer=self._replica, what="closed", why=why)
+            self._tracer.emit("conn", peer=self._replica, what="closed", why=reason)
 
-    async def goodbye(self, why: str) -> None:
+    async def goodbye(self, reason: str) -> None:
         """Send a goodbye if the connection still works, then close it. Never raises."""
         with contextlib.suppress(SessionLost, TimeoutError):
             async with asyncio.timeout(GOODBYE_TIMEOUT_S):
-                await self._send(Goodbye(why))
-        await _drop(self._channel)
+                await self._send(Goodbye(reason))
+        await _close_channel(self._channel)
 
-    async def _read(self, tasks: asyncio.TaskGroup) -> None:
+    async def _read_loop(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             message = await self._receive()
             match message:
                 case HeartbeatConfirmed():
                     self._confirm(message)
                 case Desired():
-                    self._host.desired(message)
+                    self._handler.on_desired(message)
                 case StatusCommitted():
-                    self._host.status_committed(message.number, message.index)
+                    self._handler.on_status_committed(message.number, message.index)
                 case LogsRequest():
-                    await self._answer_logs(message, tasks)
+                    await self._on_logs_request(message, tasks)
                 case Goodbye():
-                    owner = message.why.removeprefix(OWNER_IS) if message.why.startswith(OWNER_IS) else ""
+                    owner = message.why.removeprefix(REDIRECT_PREFIX) if message.why.startswith(REDIRECT_PREFIX) else ""
                     raise SessionLost(f"{self._replica} closed the session: {message.why}", owner=owner)
                 case _:
                     raise BadFrame(f"{self._replica} sent {type(message).__name__} in a session")
 
-    async def _beat(self, heartbeat_s: float, confirm_timeout_s: float) -> None:
+    async def _heartbeat_loop(self, heartbeat_s: float, confirm_timeout_s: float) -> None:
         while True:
-            silent_s = (self._host.now_ns() - self._confirmed_ns) / 1e9
+            silent_s = (self._handler.now_ns() - self._confirmed_ns) / 1e9
             if silent_s > confirm_timeout_s:
                 raise SessionLost(f"{self._replica} confirmed no heartbeat for {silent_s:.1f} s")
             self._check_taints()
-            beat = self._host.next_heartbeat()
-            self._sent_ns[beat.number] = self._host.now_ns()
-            await self._send(beat, confirm_timeout_s)
+            heartbeat = self._handler.next_heartbeat()
+            self._sent_ns[heartbeat.number] = self._handler.now_ns()
+            await self._send(heartbeat, confirm_timeout_s)
             await asyncio.sleep(heartbeat_s)
 
-    async def _report(self) -> None:
+    async def _status_loop(self) -> None:
         """Send status messages, resending each until it is committed."""
         loop = asyncio.get_running_loop()
         while True:
-            self._host.news.clear()
+            self._handler.wakeup.clear()
             self._check_taints()
-            status = self._host.next_status(loop.time())
+            status = self._handler.next_status(loop.time())
             if status is not None:
                 await self._send(status)
-            due_s = self._host.status_due_in(loop.time())
+            due_s = self._handler.status_due_in(loop.time())
             try:
                 async with asyncio.timeout(due_s):
-                    await self._host.news.wait()
+                    await self._handler.wakeup.wait()
             except TimeoutError:
                 continue
 
     def _check_taints(self) -> None:
         """Reconnect to the same replica if the node's taints changed, because only a hello carries taints."""
-        if self._host.hello().taints != self._taints:
+        if self._handler.hello().taints != self._taints:
             raise SessionLost("the taints of this node have changed", owner=self._replica)
 
     def _confirm(self, message: HeartbeatConfirmed) -> None:
@@ -246,24 +246,24 @@ class Session:
             return
         self._confirmed_ns = max(self._confirmed_ns, sent_ns)
         self._sent_ns = {number: at for number, at in self._sent_ns.items() if number > message.number}
-        self._host.confirmed(message, sent_ns)
+        self._handler.on_heartbeat_confirmed(message, sent_ns)
 
-    async def _answer_logs(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
-        if self._logs_open >= LOGS_ANSWERED_MAX:
+    async def _on_logs_request(self, request: LogsRequest, tasks: asyncio.TaskGroup) -> None:
+        if self._open_log_requests >= LOG_REQUESTS_MAX:
             await self._send(LogsReply(request.id, (), request.cursor, True, "overloaded"))
             return
-        self._logs_open += 1
-        tasks.create_task(self._logs(request))
+        self._open_log_requests += 1
+        tasks.create_task(self._send_logs(request))
 
-    async def _logs(self, request: LogsRequest) -> None:
+    async def _send_logs(self, request: LogsRequest) -> None:
         try:
-            await self._send(await self._host.logs(request))
+            await self._send(await self._handler.logs(request))
         finally:
-            self._logs_open -= 1
+            self._open_log_requests -= 1
 
     async def _send(self, message: SessionMessage, timeout_s: float = SEND_TIMEOUT_S) -> None:
         m, lc, hlc = self._tracer.stamp_send()
-        if not self._traced(message):
+        if not self._should_trace(message):
             m = ""
         data = encode_frame(Frame(m, lc, hlc, message))
         if m:
@@ -285,7 +285,7 @@ class Session:
             raise BadFrame(f"{self._peer} violated the protocol: {error.message}") from None
         try:
             frame = decode_frame(data)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadFrame(f"{self._peer} sent an undecodable frame: {error}") from None
         self._tracer.observe(frame.lc, frame.hlc)
         if frame.m:
@@ -293,16 +293,16 @@ class Session:
             self._tracer.emit("recv", m=frame.m, fr=self._replica or self._peer, type=kind, bytes=len(data))
         return frame.body
 
-    def _traced(self, message: SessionMessage) -> bool:
+    def _should_trace(self, message: SessionMessage) -> bool:
         """Return whether to trace `message`. Heartbeats are sampled; everything else is traced."""
         if not isinstance(message, Heartbeat):
             return True
-        self._beats += 1
+        self._heartbeats_sent += 1
         sample = self._tracer.heartbeat_sample
-        return sample > 0 and self._beats % sample == 1 % sample
+        return sample > 0 and self._heartbeats_sent % sample == 1 % sample
 
 
-async def dial(client: Client, address: str, token: str, host: Host, tracer: SessionTracer) -> Session:
+async def dial(client: Client, address: str, token: str, handler: SessionHandler, tracer: SessionTracer) -> Session:
     """Open a session with the replica at `address` (``host:port``) and complete the handshake.
 
     Raises:
@@ -311,15 +311,15 @@ async def dial(client: Client, address: str, token: str, host: Host, tracer: Ses
         SkerryError: Raised by `SessionHandler.on_accepted`.
     """
     channel = await _upgrade(client, address, token)
-    session = Session(channel, address, host, tracer)
+    session = Session(channel, address, handler, tracer)
     try:
         async with asyncio.timeout(HELLO_TIMEOUT_S):
-            await session.greet()
+            await session.handshake()
     except TimeoutError:
-        await _drop(channel)
+        await _close_channel(channel)
         raise SessionLost(f"{address} did not answer the hello within {HELLO_TIMEOUT_S} s") from None
     except BaseException:
-        await _drop(channel)
+        await _close_channel(channel)
         raise
     return session
 
@@ -329,17 +329,17 @@ async def _upgrade(client: Client, address: str, token: str) -> Channel:
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             return await client.dial(
-                address, SESSION_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S
+                address, SESSION_PATH, headers=headers, frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_TIMEOUT_S
             )
     except DialRefused as error:
-        raise _refused_upgrade(address, error.status) from None
+        raise _upgrade_error(address, error.status) from None
     except TimeoutError:
         raise SessionLost(f"{address} did not answer within {DIAL_TIMEOUT_S} s") from None
     except ConnectionError as error:
         raise SessionLost(f"{address} cannot be reached: {error}") from None
 
 
-def _refused_upgrade(address: str, status: int) -> SessionRejected | SessionLost:
+def _upgrade_error(address: str, status: int) -> SessionRejected | SessionLost:
     if status in (401, 403):
         return SessionRejected(
             f"{address} does not accept this agent's peer token",
@@ -349,7 +349,7 @@ def _refused_upgrade(address: str, status: int) -> SessionRejected | SessionLost
     return SessionLost(f"{address} answered the session request with HTTP {status}")
 
 
-async def _drop(channel: Channel) -> None:
+async def _close_channel(channel: Channel) -> None:
     """Close the channel, waiting only briefly for the peer."""
     with contextlib.suppress(TimeoutError, ConnectionError):
         async with asyncio.timeout(GOODBYE_TIMEOUT_S):

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from cluster.config import Loaded
+from cluster.config import LoadedConfig
 from cluster.errors import ConfigError
 from cluster.quantities import UnitError
 from scheduler.model import DEFAULT_POOL, NO_GPUS, UNITS_MAX, Extended, Gpus, Taint
@@ -52,7 +52,7 @@ class AgentSettings(Struct, frozen=True, kw_only=True):
     """Address overrides: replica address -> address to dial instead, such as a chaos proxy."""
 
 
-def settings_from(loaded: Loaded) -> AgentSettings:
+def settings_from(loaded: LoadedConfig) -> AgentSettings:
     """Build the agent's settings. Raises ConfigError for a missing or invalid value."""
     loaded.require("agent.id", "agent.data_dir", "agent.replicas", "security.link_token")
     config = loaded.config
@@ -95,7 +95,7 @@ def settings_from(loaded: Loaded) -> AgentSettings:
     )
 
 
-def _extended(loaded: Loaded) -> dict[str, int]:
+def _extended(loaded: LoadedConfig) -> dict[str, int]:
     key = "agent.resources"
     try:
         return dict(sorted(msgspec.convert(loaded.config.agent.resources, Extended).items()))
@@ -106,7 +106,7 @@ def _extended(loaded: Loaded) -> dict[str, int]:
         ) from None  # fmt: skip
 
 
-def _gpus(loaded: Loaded) -> Gpus:
+def _gpus(loaded: LoadedConfig) -> Gpus:
     count, _, model = loaded.config.agent.gpus.partition(":")
     if int(count or 0) > GPUS_MAX:
         raise ConfigError(

@@ -9,7 +9,7 @@ WORKLOADS_MAX = 4096
 """Maximum workloads listed in one heartbeat. The node total includes all of them."""
 
 
-class UsageBook:
+class UsageTracker:
     """Track resource usage per allocation and per node, for heartbeats.
 
     The node's CPU counter includes exited attempts, so that a rate derived from it is never negative.
@@ -19,12 +19,12 @@ class UsageBook:
         self._last: dict[str, Usage] = {}
         self._ended_cpu_ns = 0
 
-    def take(self, now: Mapping[str, Usage]) -> None:
+    def update(self, sample: Mapping[str, Usage]) -> None:
         """Record a sample of all live workloads. A missing entry or a lower CPU counter means an attempt exited."""
         for allocation, (cpu_ns, _, _) in self._last.items():
-            if allocation not in now or now[allocation][0] < cpu_ns:
+            if allocation not in sample or sample[allocation][0] < cpu_ns:
                 self._ended_cpu_ns += cpu_ns
-        self._last = {allocation: now[allocation] for allocation in sorted(now)}
+        self._last = {allocation: sample[allocation] for allocation in sorted(sample)}
 
     def by_allocation(self) -> dict[str, Usage]:
         """Return the usage of the first `WORKLOADS_MAX` allocations, by name."""

@@ -14,12 +14,22 @@ import os
 from collections.abc import Callable
 from random import Random
 
-from chaos.platter import Content, DiskState, Fault, Operation, PowerLost, added, place, removed, renamed
+from chaos.platter import (
+    FileContent,
+    DiskState,
+    InjectedError,
+    Operation,
+    PowerLost,
+    create_entry,
+    write_into,
+    remove_entry,
+    rename_entry,
+)
 from raft.disk import free_name
 from raft.errors import StoreLocked
 
 
-class ForgettingDisk:
+class FaultyDisk:
     """One process's handle to an in-memory directory. Implements Raft's `Disk` protocol.
 
     After `crash` or `kill`, this handle and its files raise `PowerLost`. Use `reopen` to get a handle for the next
@@ -34,7 +44,7 @@ class ForgettingDisk:
 
     def __init__(
         self,
-        dice: Random,
+        rng: Random,
         *,
         capacity_bytes: int | None = None,
         torn: bool = False,
@@ -44,63 +54,65 @@ class ForgettingDisk:
         self.capacity_bytes = capacity_bytes
         self.torn = torn
         self.lying = lying
-        self._state = _state or DiskState(dice, f"forgetting:{dice.randrange(1 << 62):x}")
+        self._state = _state or DiskState(rng, f"forgetting:{rng.randrange(1 << 62):x}")
         self._generation = self._state.generation
         self._holds_lock = False
 
     # -- the Disk protocol ----------------------------------------------------------------------
 
-    def open(self, name: str, *, create: bool = False) -> ForgettingFile:
+    def open(self, name: str, *, create: bool = False) -> FaultyFile:
         """Open for reading and writing; FileNotFoundError unless it exists or `create`."""
         with self._state.mutex:
-            self._operate("open")
+            self._begin_operation("open")
             if not name or "/" in name or name in {".", ".."}:
                 raise OSError(errno.EINVAL, "the file name must not contain path separators", name)
             content = self._state.names.get(name)
             if content is None:
                 if not create:
                     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-                content = Content()
-                self._state.change_names(added(name, content))
-            return ForgettingFile(self, content)
+                content = FileContent()
+                self._state.change_names(create_entry(name, content))
+            return FaultyFile(self, content)
 
     def names(self) -> list[str]:
         """All file names, sorted."""
         with self._state.mutex:
-            self._alive()
+            self._check_alive()
             return sorted(name for name in self._state.names if "/" not in name)
 
     def rename(self, old: str, new: str) -> None:
         """Atomically replace `new` by `old`; durable after `sync_directory`."""
         with self._state.mutex:
-            self._operate("rename")
+            self._begin_operation("rename")
             content = self._state.names.get(old)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), old)
-            self._state.change_names(renamed(old, new, content))
+            self._state.change_names(rename_entry(old, new, content))
 
-    def set_aside(self, name: str, folder: str) -> None:
+    def set_aside(self, name: str, directory: str) -> None:
         """Move a file into the sub-directory `folder`; durable after `sync_directory`."""
         with self._state.mutex:
-            self._operate("rename")
+            self._begin_operation("rename")
             content = self._state.names.get(name)
             if content is None:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            taken = [each.removeprefix(f"{folder}/") for each in self._state.names if each.startswith(f"{folder}/")]
-            self._state.change_names(renamed(name, f"{folder}/{free_name(name, taken)}", content))
+            taken = [
+                each.removeprefix(f"{directory}/") for each in self._state.names if each.startswith(f"{directory}/")
+            ]
+            self._state.change_names(rename_entry(name, f"{directory}/{free_name(name, taken)}", content))
 
     def remove(self, name: str) -> None:
         """Remove a file; durable after `sync_directory`."""
         with self._state.mutex:
-            self._operate("remove")
+            self._begin_operation("remove")
             if name not in self._state.names:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-            self._state.change_names(removed(name))
+            self._state.change_names(remove_entry(name))
 
     def sync_directory(self) -> None:
         """Make creations, renames and removals durable."""
         with self._state.mutex:
-            self._operate("sync_directory")
+            self._begin_operation("sync_directory")
             if not self.lying:
                 self._state.durable_names = dict(self._state.names)
                 self._state.directory_pending.clear()
@@ -112,7 +124,7 @@ class ForgettingDisk:
     def lock(self) -> None:
         """Take the directory exclusively until `close`; raises StoreLocked."""
         with self._state.mutex:
-            self._alive()
+            self._check_alive()
             if self._state.locked:
                 raise StoreLocked("the directory is in use", hint="stop the other process first")
             self._state.locked = self._holds_lock = True
@@ -143,7 +155,7 @@ class ForgettingDisk:
     def kill(self) -> None:
         """Simulate a process kill: invalidate all handles but keep unsynced data."""
         with self._state.mutex:
-            self._state.end_generation()
+            self._state.invalidate_handles()
 
     def abandon(self) -> None:
         """Invalidate this handle only, because its process died."""
@@ -176,7 +188,7 @@ class ForgettingDisk:
 
     def fail(self, operation: Operation, number: int = errno.EIO, *, after: int = 0, count: int = 1) -> None:
         """Fail `count` operations of this kind with errno `number`, after letting `after` of them succeed."""
-        self._state.faults.append(Fault(operation, number, after, count))
+        self._state.faults.append(InjectedError(operation, number, after, count))
 
     def rot(self, name: str, offset: int, mask: int = 0x01) -> None:
         """Flip the bits of `mask` in one stored byte, silently."""
@@ -185,34 +197,32 @@ class ForgettingDisk:
         if offset < len(content.durable):
             content.durable[offset] ^= mask
 
-    def reopen(self) -> ForgettingDisk:
+    def reopen(self) -> FaultyDisk:
         """Return a handle for the next process. The current one must be crashed, killed or closed."""
         state = self._state
-        return ForgettingDisk(
-            state.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying, _state=state
-        )
+        return FaultyDisk(state.rng, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying, _state=state)
 
-    def copy(self) -> ForgettingDisk:
+    def copy(self) -> FaultyDisk:
         """Return a copy of the directory with a new inode and all data durable."""
-        twin = ForgettingDisk(self._state.dice, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying)
+        clone = FaultyDisk(self._state.rng, capacity_bytes=self.capacity_bytes, torn=self.torn, lying=self.lying)
         for name, content in self._state.names.items():
-            copied = Content()
+            copied = FileContent()
             copied.visible, copied.durable = bytearray(content.visible), bytearray(content.visible)
-            twin._state.names[name] = twin._state.durable_names[name] = copied
-        return twin
+            clone._state.names[name] = clone._state.durable_names[name] = copied
+        return clone
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _alive(self) -> None:
+    def _check_alive(self) -> None:
         if self._generation != self._state.generation:
             raise PowerLost
 
-    def _operate(self, operation: Operation, *, partly: Callable[[], None] | None = None) -> None:
+    def _begin_operation(self, operation: Operation, *, partly: Callable[[], None] | None = None) -> None:
         """Count one operation, and crash or fail if one is scheduled here.
 
         `partly` performs part of the operation before a crash interrupts it.
         """
-        self._alive()
+        self._check_alive()
         state = self._state
         state.operations += 1
         state.counts[operation] = state.counts.get(operation, 0) + 1
@@ -234,7 +244,7 @@ class ForgettingDisk:
                 state.faults.remove(fault)
             raise OSError(fault.number, os.strerror(fault.number))
 
-    def _room_for(self, growth: int) -> None:
+    def _check_capacity(self, growth: int) -> None:
         if self.capacity_bytes is None or growth <= 0:
             return
         used = sum(len(content.visible) for content in self._state.names.values())
@@ -242,10 +252,10 @@ class ForgettingDisk:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-class ForgettingFile:
+class FaultyFile:
     """An open file on a `FaultyDisk`. Implements Raft's `File` protocol."""
 
-    def __init__(self, disk: ForgettingDisk, content: Content) -> None:
+    def __init__(self, disk: FaultyDisk, content: FileContent) -> None:
         self._disk = disk
         self._content = content
         self._closed = False
@@ -254,32 +264,32 @@ class ForgettingFile:
         """Write all of `data`, visible at once, durable after `sync`; raises OSError."""
         data = bytes(data)
         with self._disk._state.mutex:
-            self._usable()
-            self._disk._operate("write", partly=lambda: self._content.pending.append((offset, data)))
-            self._disk._room_for(offset + len(data) - len(self._content.visible))
-            place(self._content.visible, offset, data)
+            self._check_open()
+            self._disk._begin_operation("write", partly=lambda: self._content.pending.append((offset, data)))
+            self._disk._check_capacity(offset + len(data) - len(self._content.visible))
+            write_into(self._content.visible, offset, data)
             self._content.pending.append((offset, data))
 
     def read_at(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes; shorter at the end of the file."""
         with self._disk._state.mutex:
-            self._usable()
-            self._disk._operate("read")
+            self._check_open()
+            self._disk._begin_operation("read")
             return bytes(self._content.visible[offset : offset + length])
 
     def size(self) -> int:
         """Current size in bytes."""
         with self._disk._state.mutex:
-            self._usable()
-            self._disk._alive()
+            self._check_open()
+            self._disk._check_alive()
             return len(self._content.visible)
 
     def sync(self) -> None:
         """Make all writes durable. If the sync fails, the pending writes are never persisted."""
         with self._disk._state.mutex:
-            self._usable()
+            self._check_open()
             try:
-                self._disk._operate("sync")
+                self._disk._begin_operation("sync")
             except PowerLost:
                 raise
             except OSError:
@@ -288,13 +298,13 @@ class ForgettingFile:
             if self._disk.lying:
                 return
             for offset, data in self._content.pending:
-                place(self._content.durable, offset, data)
+                write_into(self._content.durable, offset, data)
             self._content.pending.clear()
 
     def close(self) -> None:
         """Close the file without syncing it."""
         self._closed = True
 
-    def _usable(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))

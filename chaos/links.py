@@ -29,7 +29,7 @@ def parse_pair(name: str) -> Pair | None:
     return (source, target) if tilde and source and target else None
 
 
-class Matrix:
+class LinkMatrix:
     """The set of directed links in a cluster."""
 
     def __init__(self, pairs: Iterable[Pair]) -> None:
@@ -47,8 +47,8 @@ class Matrix:
 
     def between(self, groups: Sequence[Sequence[str]]) -> list[Pair]:
         """All links between different groups, in both directions."""
-        home = {node: number for number, group in enumerate(groups) for node in group}
-        return [(a, b) for a, b in self.pairs if a in home and b in home and home[a] != home[b]]
+        group_of = {node: number for number, group in enumerate(groups) for node in group}
+        return [(a, b) for a, b in self.pairs if a in group_of and b in group_of and group_of[a] != group_of[b]]
 
 
 class ProxyLinks:
@@ -56,12 +56,12 @@ class ProxyLinks:
 
     def __init__(self, client: ToxiproxyClient) -> None:
         self._client = client
-        self._in_force: dict[str, list[tuple[str, str]]] = {}
+        self._active: dict[str, list[tuple[str, str]]] = {}
 
-    async def matrix(self) -> Matrix:
+    async def matrix(self) -> LinkMatrix:
         """The links that have a proxy."""
         found = [parse_pair(name) for name in await self._client.proxies()]
-        return Matrix(pair for pair in found if pair is not None)
+        return LinkMatrix(pair for pair in found if pair is not None)
 
     async def cut(self, fault: str, pairs: Sequence[Pair]) -> None:
         """Block all traffic on these links until `heal`."""
@@ -83,14 +83,14 @@ class ProxyLinks:
     ) -> None:
         if not pairs:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
-        if fault in self._in_force:
+        if fault in self._active:
             raise ProxyRefused(f"fault {fault} is already active")
         calls = [
             ToxicCall(proxy_name(pair), f"{fault}_{stream}", kind, stream, attributes)
             for pair in pairs
             for stream in streams
         ]
-        self._in_force[fault] = [(call.proxy, call.name) for call in calls]
+        self._active[fault] = [(call.proxy, call.name) for call in calls]
         try:
             await self._client.add_toxics(calls)
         except BaseException:
@@ -99,13 +99,13 @@ class ProxyLinks:
 
     async def heal(self, fault: str) -> None:
         """Remove the toxics of `fault`. Connections close and peers reconnect."""
-        await self._client.remove_toxics(self._in_force.get(fault, []))
-        self._in_force.pop(fault, None)
+        await self._client.remove_toxics(self._active.get(fault, []))
+        self._active.pop(fault, None)
 
     async def heal_all(self) -> list[str]:
         """Remove all toxics and enable all proxies. Return the toxics and disabled proxies that were found."""
-        in_force = [f"{proxy}:{toxic}" for proxy, toxic in await self._client.toxics()]
+        active = [f"{proxy}:{toxic}" for proxy, toxic in await self._client.toxics()]
         disabled = [name for name, enabled in (await self._client.proxies()).items() if not enabled]
         await self._client.reset()
-        self._in_force.clear()
-        return in_force + disabled
+        self._active.clear()
+        return active + disabled

@@ -19,7 +19,7 @@ class PowerLost(OSError):
         super().__init__(errno.EIO, "the disk lost power")
 
 
-class Content:
+class FileContent:
     """A file's visible bytes, durable bytes and unsynced writes."""
 
     __slots__ = ("durable", "pending", "visible")
@@ -30,14 +30,14 @@ class Content:
         self.pending: list[tuple[int, bytes]] = []
 
 
-def place(into: bytearray, offset: int, data: bytes) -> None:
+def write_into(into: bytearray, offset: int, data: bytes) -> None:
     """Write `data` at `offset`, filling any gap with zeros."""
     if offset > len(into):
         into.extend(bytes(offset - len(into)))
     into[offset : offset + len(data)] = data
 
 
-class Fault:
+class InjectedError:
     """Fail `count` operations of one kind after letting `after` of them pass."""
 
     __slots__ = ("after", "count", "number", "operation")
@@ -52,22 +52,22 @@ class Fault:
 class DiskState:
     """The contents of a disk, which survive crashes and are shared by all its handles."""
 
-    def __init__(self, dice: Random, inode: str) -> None:
-        self.dice = dice
+    def __init__(self, rng: Random, inode: str) -> None:
+        self.rng = rng
         self.inode = inode
-        self.names: dict[str, Content] = {}
-        self.durable_names: dict[str, Content] = {}
-        self.directory_pending: list[Callable[[dict[str, Content]], None]] = []
+        self.names: dict[str, FileContent] = {}
+        self.durable_names: dict[str, FileContent] = {}
+        self.directory_pending: list[Callable[[dict[str, FileContent]], None]] = []
         self.generation = 0
         self.locked = False
         self.operations = 0
         self.crash_at: int | None = None
         self.on_crash: Callable[[], None] | None = None
-        self.faults: list[Fault] = []
+        self.faults: list[InjectedError] = []
         self.counts: dict[str, int] = {}
         self.mutex = threading.RLock()
 
-    def change_names(self, change: Callable[[dict[str, Content]], None]) -> None:
+    def change_names(self, change: Callable[[dict[str, FileContent]], None]) -> None:
         """Apply a directory operation now; it is durable after `sync_directory`."""
         change(self.names)
         self.directory_pending.append(change)
@@ -76,56 +76,56 @@ class DiskState:
         """Drop unsynced data. With `torn`, keep random parts of it."""
         if torn:
             for content in self.durable_names.values():
-                self._keep_some(content)
-            for change in self.directory_pending[: self.dice.randrange(len(self.directory_pending) + 1)]:
+                self._persist_random_subset(content)
+            for change in self.directory_pending[: self.rng.randrange(len(self.directory_pending) + 1)]:
                 change(self.durable_names)
         self.directory_pending.clear()
         self.names = dict(self.durable_names)
         for content in self.names.values():
             content.visible = bytearray(content.durable)
             content.pending.clear()
-        self.end_generation()
+        self.invalidate_handles()
 
-    def _keep_some(self, content: Content) -> None:
+    def _persist_random_subset(self, content: FileContent) -> None:
         """Persist a random subset of the pending writes, in random order, some of them torn."""
-        kept = [write for write in content.pending if self.dice.randrange(2)]
-        self.dice.shuffle(kept)
+        kept = [write for write in content.pending if self.rng.randrange(2)]
+        self.rng.shuffle(kept)
         for offset, data in kept:
-            if self.dice.randrange(2):
-                unit = SECTOR_BYTES if self.dice.randrange(2) else 1
-                data = data[: self.dice.randrange(len(data) // unit + 1) * unit]
-            place(content.durable, offset, data)
+            if self.rng.randrange(2):
+                unit = SECTOR_BYTES if self.rng.randrange(2) else 1
+                data = data[: self.rng.randrange(len(data) // unit + 1) * unit]
+            write_into(content.durable, offset, data)
 
-    def end_generation(self) -> None:
+    def invalidate_handles(self) -> None:
         """Invalidate all handles and the lock."""
         self.generation += 1
         self.locked = False
         self.crash_at = None
 
 
-def added(name: str, content: Content) -> Callable[[dict[str, Content]], None]:
+def create_entry(name: str, content: FileContent) -> Callable[[dict[str, FileContent]], None]:
     """The directory operation that creates `name`."""
 
-    def change(names: dict[str, Content]) -> None:
+    def change(names: dict[str, FileContent]) -> None:
         names[name] = content
 
     return change
 
 
-def renamed(old: str, new: str, content: Content) -> Callable[[dict[str, Content]], None]:
+def rename_entry(old: str, new: str, content: FileContent) -> Callable[[dict[str, FileContent]], None]:
     """The directory operation that replaces `new` by `old`."""
 
-    def change(names: dict[str, Content]) -> None:
+    def change(names: dict[str, FileContent]) -> None:
         names.pop(old, None)
         names[new] = content
 
     return change
 
 
-def removed(name: str) -> Callable[[dict[str, Content]], None]:
+def remove_entry(name: str) -> Callable[[dict[str, FileContent]], None]:
     """The directory operation that removes `name`."""
 
-    def change(names: dict[str, Content]) -> None:
+    def change(names: dict[str, FileContent]) -> None:
         names.pop(name, None)
 
     return change

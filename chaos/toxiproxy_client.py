@@ -73,29 +73,29 @@ class _Requests:
         headers = {"User-Agent": "skerry-chaos", **(call.pop("headers", None) or {})}
         if self._token is not None:
             headers["Authorization"] = f"Bearer {self._token}"
-        answer = self._session.request(method, headers=headers, **call)
-        if answer.status_code == 401:
+        response = self._session.request(method, headers=headers, **call)
+        if response.status_code == 401:
             raise ProxyRefused(
-                f"the proxy answered 401: {_reason(answer)}",
+                f"the proxy answered 401: {_reason(response)}",
                 hint="pass the cluster's API token with --token, or set TOXIPROXY_AUTH_TOKEN",
             )
-        if answer.status_code >= 500 or answer.status_code in (403, 413):
-            raise ProxyRefused(f"the proxy answered {answer.status_code}: {_reason(answer)}")
-        return answer
+        if response.status_code >= 500 or response.status_code in (403, 413):
+            raise ProxyRefused(f"the proxy answered {response.status_code}: {_reason(response)}")
+        return response
 
 
-def _reason(answer: Any) -> str:
+def _reason(response: Any) -> str:
     try:
-        return str(answer.json()["error"])
+        return str(response.json()["error"])
     except (ValueError, KeyError, TypeError):
-        return str(answer.text)[:200]
+        return str(response.text)[:200]
 
 
 _requests = _Requests()
 _api.requests = _requests
 
 
-def _said(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     text = error.args[0] if error.args else ""
     return text.decode("utf-8", "replace") if isinstance(text, bytes) else str(text)
 
@@ -206,6 +206,6 @@ class ToxiproxyClient:
                 f"the proxy at {self.api} does not answer: {error}", hint="is the chaos proxy running?"
             ) from None
         except (NotFound, InvalidToxic, ProxyExists) as error:
-            raise ProxyRefused(f"the proxy refused: {_said(error)}") from None
+            raise ProxyRefused(f"the proxy refused: {_error_text(error)}") from None
         except (KeyError, ValueError, TypeError) as error:
             raise ProxyRefused(f"the proxy's answer was not understood: {error!r}") from None

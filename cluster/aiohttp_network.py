@@ -23,16 +23,16 @@ from cluster.errors import NotFound
 from cluster.network import (
     BROKEN,
     NORMAL,
-    Answer,
+    Response,
     Application,
     ChannelClosed,
     DialFailed,
     DialRefused,
     ListenLimits,
     NotAnUpgrade,
-    OnKnock,
+    UpgradeHandler,
 )
-from cluster.problems import problem_answer, problem_of
+from cluster.problems import problem_response, problem_of
 from cluster.socket_requests import SocketRequest, web_response
 from cluster.sockets import Handler, Listener, listen
 from raft.errors import ProtocolViolation
@@ -43,14 +43,14 @@ DNS_CACHE_S = 2
 _SMALL_BYTES_MAX = 0xFFFF
 _BINARY = 0x82
 """First byte of an unfragmented binary WebSocket frame (RFC 6455, section 5.2)."""
-_SIZE_FOLLOWS = 126
-_HEAD, _LONGER_HEAD = Struct("!BB"), Struct("!BBH")
+_EXTENDED_LENGTH = 126
+_HEADER, _EXTENDED_HEADER = Struct("!BB"), Struct("!BBH")
 
-_AT_ONCE = Struct("ii").pack(1, 0)
+_LINGER_RESET = Struct("ii").pack(1, 0)
 """SO_LINGER value that makes close() reset the connection and discard unsent data."""
 
-_ASIDES = (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
-_ENDINGS = (aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
+_CONTROL_TYPES = (aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG)
+_CLOSED_TYPES = (aiohttp.WSMsgType.CLOSING, aiohttp.WSMsgType.CLOSED)
 
 
 class SocketChannel:
@@ -82,17 +82,17 @@ class SocketChannel:
         """Return the next binary message; raises ChannelClosed or ProtocolViolation."""
         try:
             message = await self._ws.receive()
-            while message.type in _ASIDES:
+            while message.type in _CONTROL_TYPES:
                 if message.type is aiohttp.WSMsgType.PING:
                     await self._ws.pong(message.data)
                 await asyncio.sleep(0)  # yield, so that a flood of pings cannot starve the event loop
                 message = await self._ws.receive()
         except (aiohttp.ClientError, OSError) as error:
-            raise ChannelClosed(BROKEN, words(error)) from None
+            raise ChannelClosed(BROKEN, describe_error(error)) from None
         if message.type is aiohttp.WSMsgType.BINARY:
             data: bytes = message.data
             return data
-        raise self._no_frame(message)
+        raise self._error_for(message)
 
     async def close(self, reason: str = "") -> None:
         """Close with the WebSocket closing handshake."""
@@ -114,11 +114,11 @@ class SocketChannel:
         except TimeoutError:
             return  # the cancelled close() has dropped the connection
 
-    def _no_frame(self, message: aiohttp.WSMessage) -> Exception:
+    def _error_for(self, message: aiohttp.WSMessage) -> Exception:
         """Return the exception to raise for a non-binary message."""
         if message.type is aiohttp.WSMsgType.CLOSE:
             return ChannelClosed(message.data or NORMAL, message.extra or "")
-        if message.type in _ENDINGS:
+        if message.type in _CLOSED_TYPES:
             return ChannelClosed(self._ws.close_code or BROKEN)
         if message.type is aiohttp.WSMsgType.ERROR and not isinstance(message.data, aiohttp.WebSocketError):
             return ChannelClosed(BROKEN, type(message.data).__name__)
@@ -149,8 +149,12 @@ class AcceptedChannel(SocketChannel):
             or self._ws.closed
         ):
             return False
-        head = _HEAD.pack(_BINARY, size) if size < _SIZE_FOLLOWS else _LONGER_HEAD.pack(_BINARY, _SIZE_FOLLOWS, size)
-        transport.write(head + data)
+        frame_header = (
+            _HEADER.pack(_BINARY, size)
+            if size < _EXTENDED_LENGTH
+            else _EXTENDED_HEADER.pack(_BINARY, _EXTENDED_LENGTH, size)
+        )
+        transport.write(frame_header + data)
         return True
 
 
@@ -179,28 +183,28 @@ class SocketClient:
             raise
         except (aiohttp.ClientError, OSError, ValueError) as error:
             refused = isinstance(error, OSError) and error.errno == errno.ECONNREFUSED
-            raise DialFailed(words(error), nobody_listens=refused) from None
-        return SocketChannel(ws, lambda: _shut(ws))
+            raise DialFailed(describe_error(error), connection_refused=refused) from None
+        return SocketChannel(ws, lambda: _reset(ws))
 
     async def call(
         self, address: str, method: str, target: str, *, headers: Mapping[str, str], body: bytes | None = None
-    ) -> Answer:
+    ) -> Response:
         """Make one request; raises DialFailed or another ConnectionError."""
         media = {"Content-Type": "application/json"} if body is not None else {}
         url = URL(f"http://{address}{target}", encoded=True)
         try:
             async with self._session.request(method, url, headers={**headers, **media}, data=body) as response:
                 data = await response.read()
-                return Answer(response.status, data, response.headers.get("Content-Type", ""), dict(response.headers))
+                return Response(response.status, data, response.headers.get("Content-Type", ""), dict(response.headers))
         except aiohttp.ClientConnectorError as error:
-            raise DialFailed(words(error)) from None
+            raise DialFailed(describe_error(error)) from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if isinstance(error, TimeoutError):
                 raise
-            raise ConnectionError(words(error)) from None
+            raise ConnectionError(describe_error(error)) from None
 
 
-class SocketKnock:
+class SocketUpgradeRequest:
     """A WebSocket upgrade request; implements `UpgradeRequest`."""
 
     def __init__(self, request: web.BaseRequest) -> None:
@@ -255,56 +259,56 @@ class AiohttpNetwork:
         address: str,
         *,
         key: str,
-        sockets: Mapping[str, OnKnock] | None = None,
+        sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
     ) -> Listener:
         """Listen on `address`; raises PortInUse or ListenFailed."""
         sockets = sockets or {}
-        return await listen(handling(sockets, api), address, key=key, limits=limits)
+        return await listen(make_handler(sockets, api), address, key=key, limits=limits)
 
 
-def handling(sockets: Mapping[str, OnKnock], api: Application | None = None) -> Handler:
+def make_handler(sockets: Mapping[str, UpgradeHandler], api: Application | None = None) -> Handler:
     """Build a handler that dispatches WebSocket upgrades by path and passes all other requests to `api`."""
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         path = request.rel_url.raw_path
-        on_knock = sockets.get(path)
-        if on_knock is not None and request.method == "GET":
-            taken = SocketKnock(request)
-            answer = await on_knock(taken)
-            if taken.response is not None:
-                return taken.response
-            assert answer is not None, "a handler that returns no response must accept the upgrade"
-            return web_response(answer)
+        on_upgrade = sockets.get(path)
+        if on_upgrade is not None and request.method == "GET":
+            upgrade = SocketUpgradeRequest(request)
+            response = await on_upgrade(upgrade)
+            if upgrade.response is not None:
+                return upgrade.response
+            assert response is not None, "a handler that returns no response must accept the upgrade"
+            return web_response(response)
         if api is not None:
-            return await _answered(SocketRequest(request, path), api)
-        return web_response(_nothing_here(path, list(sockets)))
+            return await _run_application(SocketRequest(request, path), api)
+        return web_response(_not_found(path, list(sockets)))
 
     return handle
 
 
-async def _answered(request: SocketRequest, api: Application) -> web.StreamResponse:
+async def _run_application(request: SocketRequest, api: Application) -> web.StreamResponse:
     """Run the application and return the aiohttp response. Abort the connection if a streamed response fails."""
     try:
-        answer = await api.answer(request)
+        response = await api.respond(request)
     except ConnectionError:
-        answer = Answer(500)
+        response = Response(500)
         request.abort()
     if request.response is None:
-        assert answer is not None, "an application that returns no response must start a streamed one"
-        return web_response(answer)
-    if answer is not None:
+        assert response is not None, "an application that returns no response must start a streamed one"
+        return web_response(response)
+    if response is not None:
         request.abort()
     return request.response
 
 
-def _nothing_here(path: str, known: list[str]) -> Answer:
+def _not_found(path: str, known: list[str]) -> Response:
     hint = f"this port serves WebSockets at {', '.join(known)}; the HTTP API uses a separate port"
-    return problem_answer(problem_of(NotFound(f"path not found: {path[:200]}", hint=hint), None))
+    return problem_response(problem_of(NotFound(f"path not found: {path[:200]}", hint=hint), None))
 
 
-def words(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Describe an error briefly for logs and traces. The text never contains headers."""
     if isinstance(error, aiohttp.ClientConnectorError | ConnectionRefusedError):
         cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
@@ -312,7 +316,7 @@ def words(error: BaseException) -> str:
     return type(error).__name__
 
 
-def _shut(ws: aiohttp.ClientWebSocketResponse) -> None:
+def _reset(ws: aiohttp.ClientWebSocketResponse) -> None:
     """Reset a connection, discarding data that the kernel has not sent yet.
 
     The data may already have been retried on another connection, and must not arrive after the retry.
@@ -321,8 +325,8 @@ def _shut(ws: aiohttp.ClientWebSocketResponse) -> None:
     if sock is None:
         return
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _AT_ONCE)
-        with socket.socket(fileno=os.dup(sock.fileno())) as twin:
-            twin.shutdown(socket.SHUT_RDWR)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
+        with socket.socket(fileno=os.dup(sock.fileno())) as duplicate:
+            duplicate.shutdown(socket.SHUT_RDWR)
     except OSError:
         return  # already closed

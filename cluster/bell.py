@@ -8,13 +8,13 @@ _TIMER_SLACK_S = 0.001
 """uvloop rounds timers to whole milliseconds. A timer that fires early would make the caller spin."""
 
 
-class Bell:
+class Wakeup:
     """An auto-resetting `asyncio.Event` for one waiting task, used to wake a periodic loop early."""
 
     def __init__(self) -> None:
         self._event = asyncio.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """End the current wait, or the next one if no task is waiting."""
         self._event.set()
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from cluster.errors import PeerError, PeerNotReached, PeerUnreachable
-from cluster.framing import REQUEST_BYTES_MAX, Answer, Failure, Request, first_request
+from cluster.framing import REQUEST_BYTES_MAX, Response, Failure, Request, request_id_base
 from cluster.links import PeerLink
 from cluster.trace import Tracer
 from raft.errors import Overloaded, SkerryError
@@ -17,11 +17,11 @@ from raft.protocols import Clock
 
 Serve = Callable[[str, str, bytes], Awaitable[bytes]]
 
-LINK_PATIENCE_S = 0.5
+LINK_WAIT_S = 0.5
 """How long a request waits for a link to come up before it fails as not sent."""
 
 
-class Pending(msgspec.Struct):
+class PendingRequest(msgspec.Struct):
     """An outgoing request that awaits its response."""
 
     peer: str
@@ -29,7 +29,7 @@ class Pending(msgspec.Struct):
     future: asyncio.Future[bytes]
 
 
-class Calls:
+class Rpc:
     """The client and server sides of replica-to-replica RPC.
 
     Args:
@@ -50,7 +50,7 @@ class Calls:
         *,
         clock: Clock,
         requests_max: int,
-        routine: frozenset[str],
+        sampled_methods: frozenset[str],
         log: Any,
     ) -> None:
         self._tracer = tracer
@@ -58,10 +58,10 @@ class Calls:
         self._link_to = link_to
         self._clock = clock
         self._requests_max = requests_max
-        self._routine = routine
+        self._sampled_methods = sampled_methods
         self._log = log
-        self._life = first_request(tracer.incarnation)
-        self._pending: dict[int, Pending] = {}
+        self._first_id = request_id_base(tracer.incarnation)
+        self._pending: dict[int, PendingRequest] = {}
         self._serving: dict[int, asyncio.Task[None]] = {}
         self._served = 0
 
@@ -72,16 +72,16 @@ class Calls:
         assert len(body) <= REQUEST_BYTES_MAX, "the caller must limit the request size"
         loop, left_s = asyncio.get_running_loop(), timeout_s
         if link.session is None:
-            began_s = loop.time()
-            if not await link.wait_up(min(timeout_s, LINK_PATIENCE_S)):
-                raise not_reached(link.peer, method, link.why_down or "no link")
-            left_s -= loop.time() - began_s
-        number = self._life + self._tracer.stamp_number()
-        pending = Pending(link.peer, method, loop.create_future())
+            started_s = loop.time()
+            if not await link.wait_up(min(timeout_s, LINK_WAIT_S)):
+                raise not_reached(link.peer, method, link.down_reason or "no link")
+            left_s -= loop.time() - started_s
+        number = self._first_id + self._tracer.stamp_number()
+        pending = PendingRequest(link.peer, method, loop.create_future())
         self._pending[number] = pending
         try:
-            quiet = method in self._routine and not link.trace.sampled()
-            request = Request(number, method, max(1, int(left_s * 1000)), body, quiet, link.peer_ns(left_s))
+            quiet = method in self._sampled_methods and not link.trace.sampled()
+            request = Request(number, method, max(1, int(left_s * 1000)), body, quiet, link.peer_clock_ns(left_s))
             if not link.send_call(request):
                 raise not_reached(link.peer, method, "the send queue is full")
             async with asyncio.timeout(left_s):
@@ -89,32 +89,32 @@ class Calls:
         except TimeoutError:
             if link.outbox.cancel_request(number):
                 raise not_reached(link.peer, method, "it timed out in the send queue") from None
-            raise _unknown(link.peer, method, f"no response within {timeout_s:g} s") from None
+            raise _outcome_unknown(link.peer, method, f"no response within {timeout_s:g} s") from None
         finally:
             del self._pending[number]
 
-    def answered(self, peer: str, answer: Answer | Failure) -> None:
+    def on_response(self, peer: str, response: Response | Failure) -> None:
         """Complete a pending request. Ignore responses that are late, from the wrong peer or for an earlier
         incarnation.
         """
-        pending = self._pending.get(answer.id)
+        pending = self._pending.get(response.id)
         if pending is None or pending.peer != peer or pending.future.done():
             return
-        if isinstance(answer, Answer):
-            pending.future.set_result(answer.body)
+        if isinstance(response, Response):
+            pending.future.set_result(response.body)
         else:
-            pending.future.set_exception(_peer_error(peer, answer))
+            pending.future.set_exception(_peer_error(peer, response))
 
-    def fail(self, peer: str, why: str) -> None:
+    def fail_pending(self, peer: str, reason: str) -> None:
         """Fail all pending requests to `peer` because its link was lost."""
         link = self._link_to(peer)
         for number, pending in self._pending.items():
             if pending.peer != peer or pending.future.done():
                 continue
             if link is not None and link.outbox.cancel_request(number):
-                pending.future.set_exception(not_reached(peer, pending.method, why))
+                pending.future.set_exception(not_reached(peer, pending.method, reason))
             else:
-                pending.future.set_exception(_unknown(peer, pending.method, why))
+                pending.future.set_exception(_outcome_unknown(peer, pending.method, reason))
 
     # ---- server side ----
 
@@ -127,7 +127,7 @@ class Calls:
         if 0 < request.until_ns < self._clock.now_ns():
             return
         if len(self._serving) >= self._requests_max:
-            self._answer(peer, self._failure(request, Overloaded("too many requests are in progress", hint="retry")))
+            self._respond(peer, self._failure(request, Overloaded("too many requests are in progress", hint="retry")))
             return
         self._served = number = self._served + 1
         serving = self._serve_one(number, peer, request)
@@ -142,17 +142,17 @@ class Calls:
 
     async def _serve_one(self, number: int, peer: str, request: Request) -> None:
         try:
-            self._answer(peer, await self._result(peer, request))
+            self._respond(peer, await self._result(peer, request))
         finally:
             del self._serving[number]
 
-    async def _result(self, peer: str, request: Request) -> Answer | Failure:
+    async def _result(self, peer: str, request: Request) -> Response | Failure:
         try:
             async with asyncio.timeout(request.timeout_ms / 1000):
                 body = await self._serve(peer, request.method, request.body)
             if len(body) > REQUEST_BYTES_MAX:
                 raise SkerryError(f"the response to {request.method} is too large: {len(body)} > {REQUEST_BYTES_MAX} B")
-            return Answer(self._number(request), request.id, body)
+            return Response(self._trace_counter(request), request.id, body)
         except SkerryError as error:
             return self._failure(request, error)
         except TimeoutError:
@@ -161,19 +161,19 @@ class Calls:
             self._log.exception("peer request failed unexpectedly", peer=peer, method=request.method)
             return self._failure(request, SkerryError("internal error", hint="see the peer's log"))
 
-    def _answer(self, peer: str, answer: Answer | Failure) -> None:
+    def _respond(self, peer: str, response: Response | Failure) -> None:
         link = self._link_to(peer)
-        if link is None or not link.send_call(answer):
-            self._log.warning("response dropped", peer=peer, request=answer.id)
+        if link is None or not link.send_call(response):
+            self._log.warning("response dropped", peer=peer, request=response.id)
 
-    def _number(self, request: Request) -> int:
+    def _trace_counter(self, request: Request) -> int:
         """Allocate the trace counter of the response; 0 if it is not traced."""
-        return 0 if request.quiet else self._tracer.stamp_number()
+        return 0 if request.untraced else self._tracer.stamp_number()
 
     def _failure(self, request: Request, error: SkerryError) -> Failure:
         details = msgspec.json.encode(error.details, enc_hook=str)
         return Failure(
-            self._number(request),
+            self._trace_counter(request),
             request.id,
             (error.peer_code if isinstance(error, PeerError) else error.code)[:64],
             error.message[:4096],
@@ -184,14 +184,14 @@ class Calls:
         )
 
 
-def not_reached(peer: str, method: str, why: str) -> PeerNotReached:
+def not_reached(peer: str, method: str, reason: str) -> PeerNotReached:
     """Build the error for a request that was definitely not sent."""
-    return PeerNotReached(f"{method} was not sent to {peer}: {why}", hint="retry, or use another replica", peer=peer)
+    return PeerNotReached(f"{method} was not sent to {peer}: {reason}", hint="retry, or use another replica", peer=peer)
 
 
-def _unknown(peer: str, method: str, why: str) -> PeerUnreachable:
+def _outcome_unknown(peer: str, method: str, reason: str) -> PeerUnreachable:
     return PeerUnreachable(
-        f"{method} was sent to {peer} but its outcome is unknown: {why}",
+        f"{method} was sent to {peer} but its outcome is unknown: {reason}",
         hint="retry with the same request id",
         peer=peer,
     )

@@ -16,7 +16,7 @@ from cluster.errors import ConfigError
 from cluster.quantities import CPU_FORM, SIZE_FORM, cpu_millicores, duration, size_bytes
 from cluster.settings import SECRET_KEYS, Config, Key, all_keys
 
-__all__ = ["Config", "Key", "Loaded", "Row", "all_keys", "load"]
+__all__ = ["Config", "Key", "LoadedConfig", "SettingRow", "all_keys", "load"]
 
 CONFIG_FILE_BYTES_MAX = 1 << 20
 TOKEN_FILE_BYTES_MAX = 4096
@@ -34,7 +34,7 @@ _QUANTITIES = {
 _BOOLEANS = {"true": True, "false": False}
 
 
-class Row(Struct, frozen=True):
+class SettingRow(Struct, frozen=True):
     """One line of ``config show --origin``."""
 
     key: str
@@ -43,7 +43,7 @@ class Row(Struct, frozen=True):
     description: str
 
 
-class Loaded(Struct, frozen=True):
+class LoadedConfig(Struct, frozen=True):
     """A validated configuration; `origins` maps each explicitly set key to where it was set."""
 
     config: Config
@@ -53,9 +53,12 @@ class Loaded(Struct, frozen=True):
         """Return a setting's origin: ``default``, ``file skerry.toml:12``, ``env SKERRY_…`` or ``flag …``."""
         return self.origins.get(key, DEFAULT_ORIGIN)
 
-    def show(self) -> list[Row]:
+    def show(self) -> list[SettingRow]:
         """List every setting with its value and origin, masking secrets."""
-        return [Row(k.name, _shown(k, self._value(k)), self.origin(k.name), k.description) for k in all_keys().values()]
+        return [
+            SettingRow(k.name, _display_value(k, self._value(k)), self.origin(k.name), k.description)
+            for k in all_keys().values()
+        ]
 
     def require(self, *names: str) -> None:
         """Raise ConfigError for the first of these settings that is empty."""
@@ -79,7 +82,7 @@ def load(
     config_file: Path | None = None,
     environ: Mapping[str, str] | None = None,
     flags: Mapping[str, Any] | None = None,
-) -> Loaded:
+) -> LoadedConfig:
     """Load the configuration. Flags override the environment, which overrides the file.
 
     Args:
@@ -99,10 +102,10 @@ def load(
     sections: dict[str, dict[str, Any]] = {}
     for name, (raw, origin) in values.items():
         key = keys[name]
-        sections.setdefault(key.section, {})[key.field] = _checked(key, raw, origin)
+        sections.setdefault(key.section, {})[key.field] = _validate(key, raw, origin)
     origins = {name: origin for name, (_, origin) in values.items()}
     _read_token_files(sections, origins, keys)
-    return Loaded(msgspec.convert(sections, Config), origins)
+    return LoadedConfig(msgspec.convert(sections, Config), origins)
 
 
 def _from_file(path: Path, keys: Mapping[str, Key]) -> dict[str, tuple[Any, str]]:
@@ -122,7 +125,7 @@ def _from_file(path: Path, keys: Mapping[str, Key]) -> dict[str, tuple[Any, str]
         for field, value in table.items():
             name = f"{section}.{field}"
             origin = f"file {path}:{lines.get(name) or lines.get(section) or 1}"
-            _known(name, keys, origin)
+            _require_known(name, keys, origin)
             found[name] = (value, origin)
     return found
 
@@ -144,30 +147,30 @@ def _from_flags(flags: Mapping[str, Any], keys: Mapping[str, Key]) -> dict[str, 
     for name, value in flags.items():
         if value is None:
             continue
-        _known(name, keys, f"flag {name}")
+        _require_known(name, keys, f"flag {name}")
         found[name] = (value, f"flag {name}")
     return found
 
 
-def _checked(key: Key, raw: Any, origin: str) -> Any:
+def _validate(key: Key, raw: Any, origin: str) -> Any:
     """Convert `raw` to the setting's type; raises ConfigError."""
     try:
-        value = _parsed(key, raw)
+        value = _parse(key, raw)
         return msgspec.convert(value, key.type)
     except (ValueError, msgspec.ValidationError) as error:
         shown = "***" if key.name in SECRET_KEYS else repr(raw)
         detail = "" if key.name in SECRET_KEYS and not isinstance(error, msgspec.ValidationError) else f": {error}"
         raise ConfigError(
             f"{key.name} = {shown} is not valid{detail}",
-            hint=f"{key.name} ({key.description}) takes {_form(key)}; it is set in {origin}",
+            hint=f"{key.name} ({key.description}) takes {_expected_format(key)}; it is set in {origin}",
             key=key.name,
             origin=origin,
         ) from None
 
 
-def _parsed(key: Key, raw: Any) -> Any:
+def _parse(key: Key, raw: Any) -> Any:
     """Parse text into the setting's type, passing other values through; raises ValueError."""
-    kind = _bare(key.type)
+    kind = _base_type(key.type)
     container = get_origin(kind)
     if key.name in _QUANTITIES and raw != "" and isinstance(raw, str | int | float):
         _QUANTITIES[key.name][0](str(raw))
@@ -209,17 +212,17 @@ def _pairs(raw: str) -> dict[str, str]:
     return pairs
 
 
-def _form(key: Key) -> str:
+def _expected_format(key: Key) -> str:
     """Describe the expected format of a setting."""
     if key.name in _QUANTITIES:
         return _QUANTITIES[key.name][1]
-    kind = _bare(key.type)
+    kind = _base_type(key.type)
     if get_origin(kind) is dict:
         return key.form or "n1=host:port,n2=host:port (in the file: a table of names to addresses)"
     if get_origin(kind) is tuple:
         return "host:port addresses, separated by commas (in the file: a list)"
     if kind is int:
-        return _integer_form(key)
+        return _integer_format(key)
     if kind is bool:
         return "true or false"
     if options := get_args(kind):
@@ -227,7 +230,7 @@ def _form(key: Key) -> str:
     return key.form or "text"
 
 
-def _integer_form(key: Key) -> str:
+def _integer_format(key: Key) -> str:
     form = "a whole number"
     for suffix, unit in _UNIT_SUFFIXES.items():
         if key.field.endswith(suffix):
@@ -240,18 +243,18 @@ def _integer_form(key: Key) -> str:
     return form
 
 
-def _bare(annotated: Any) -> Any:
+def _base_type(annotated: Any) -> Any:
     return annotated.__origin__ if hasattr(annotated, "__metadata__") else annotated
 
 
-def _known(name: str, keys: Mapping[str, Key], origin: str) -> None:
+def _require_known(name: str, keys: Mapping[str, Key], origin: str) -> None:
     if name not in keys:
         raise _unknown_key(name, keys, origin, "setting")
 
 
 def _unknown_key(name: str, known: Any, origin: str, what: str) -> ConfigError:
-    near = difflib.get_close_matches(name, list(known), n=1, cutoff=0.5)
-    hint = f"did you mean {near[0]}?" if near else "see `skerry config show` for all settings"
+    similar = difflib.get_close_matches(name, list(known), n=1, cutoff=0.5)
+    hint = f"did you mean {similar[0]}?" if similar else "see `skerry config show` for all settings"
     return ConfigError(f"unknown {what} {name!r} in {origin}", hint=hint, key=name, origin=origin)
 
 
@@ -285,7 +288,7 @@ def _read_token_files(sections: dict[str, dict[str, Any]], origins: dict[str, st
         token = _read_text(Path(path_text), TOKEN_FILE_BYTES_MAX, f"token file of {origin}").strip()
         if not token:
             raise ConfigError(f"the token file {path_text} is empty", hint="write a token into it", origin=origin)
-        security[field] = _checked(keys[f"security.{field}"], token, f"file {path_text}")
+        security[field] = _validate(keys[f"security.{field}"], token, f"file {path_text}")
         origins[f"security.{field}"] = f"file {path_text}"
 
 
@@ -306,7 +309,7 @@ def _read_text(path: Path, bytes_max: int, what: str) -> str:
         ) from None
 
 
-def _shown(key: Key, value: Any) -> str:
+def _display_value(key: Key, value: Any) -> str:
     if key.name in SECRET_KEYS:
         return "***" if value else ""
     if isinstance(value, dict):

@@ -19,7 +19,7 @@ from cluster.framing import (
 from cluster.network import Channel, ChannelClosed, Client
 from cluster.trace import Tracer
 from raft.errors import ProtocolViolation
-from raft.protocols import Clock, Dice
+from raft.protocols import Clock, Rng
 
 CLOSE_S = 0.2
 
@@ -35,11 +35,11 @@ class LinkContext(msgspec.Struct):
     identity: Callable[[], Identity]
     token: str
     clock: Clock
-    dice: Dice
+    rng: Rng
     tracer: Tracer
     log: Any
     ping_ns: int
-    refused: Callable[[str, str], None]
+    on_rejected: Callable[[str, str], None]
     client: Client | None = None
 
 
@@ -63,7 +63,7 @@ async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, 
         me.incarnation,
         peer,
         me.address,
-        me.understands,
+        me.command_version,
     )
     channel = await context.client.dial(
         address,
@@ -73,14 +73,14 @@ async def dial(context: LinkContext, peer: str, address: str) -> tuple[Channel, 
         close_s=CLOSE_S,
     )
     try:
-        return channel, await _welcome(channel, peer, address)
+        return channel, await _read_welcome(channel, peer, address)
     except BaseException:
         channel.cut()
         await channel.hang_up()
         raise
 
 
-async def _welcome(channel: Channel, peer: str, address: str) -> Welcome:
+async def _read_welcome(channel: Channel, peer: str, address: str) -> Welcome:
     try:
         first = await channel.receive()
     except ChannelClosed:

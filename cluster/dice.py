@@ -6,7 +6,7 @@ import os
 import random
 
 
-class SystemDice:
+class SystemRng:
     """The production RNG.
 
     Tokens come from the kernel's CSPRNG. Integers come from a userspace generator, which avoids a system call each time
@@ -27,7 +27,7 @@ class SystemDice:
         return os.urandom(size_bytes)
 
 
-class SeededDice:
+class SeededRng:
     """An RNG that gives the same sequence for the same seed on every machine.
 
     For simulation and tests only: its tokens are predictable.
@@ -49,6 +49,6 @@ class SeededDice:
         """Return `size_bytes` reproducible bytes."""
         return self._random.randbytes(size_bytes)
 
-    def fork(self, name: str) -> SeededDice:
+    def fork(self, name: str) -> SeededRng:
         """Derive an independent RNG; drawing from one does not affect the other."""
-        return SeededDice(f"{self.seed}/{name}")
+        return SeededRng(f"{self.seed}/{name}")

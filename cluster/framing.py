@@ -49,7 +49,7 @@ BAD_HELLO = "bad-hello"
 TOO_MANY_LINKS = "too-many-links"
 STOPPING = "stopping"
 
-_COUNTER_BITS, _LIFE_BITS = 36, 26
+_COUNTER_BITS, _INCARNATION_BITS = 36, 26
 """Layout of a request ID. The counter lasts for months under load, and consecutive incarnations rarely collide."""
 
 Counter = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -76,7 +76,7 @@ class Hello(Struct, frozen=True, gc=False, array_like=True):
     incarnation: Short
     to: Short
     address: Annotated[str, Meta(max_length=262, pattern=ADDRESS_PATTERN)] = ""
-    understands: int = 0
+    command_version: int = 0
 
 
 class Welcome(Struct, frozen=True, gc=False, array_like=True):
@@ -124,11 +124,11 @@ class Request(Struct, frozen=True, gc=False, array_like=True, tag=4):
     method: Annotated[str, Meta(max_length=64)]
     timeout_ms: Annotated[int, Meta(ge=1, le=3_600_000)]
     body: Body
-    quiet: bool = False
+    untraced: bool = False
     until_ns: Annotated[int, Meta(ge=0)] = 0
 
 
-class Answer(Struct, frozen=True, gc=False, array_like=True, tag=5):
+class Response(Struct, frozen=True, gc=False, array_like=True, tag=5):
     """The successful response to request `id`."""
 
     counter: Counter
@@ -149,13 +149,13 @@ class Failure(Struct, frozen=True, gc=False, array_like=True, tag=6):
     details: Annotated[bytes, Meta(max_length=65_536)]
 
 
-Call = Request | Answer | Failure
-Item = Consensus | Ping | Pong | Request | Answer | Failure
+Call = Request | Response | Failure
+Item = Consensus | Ping | Pong | Request | Response | Failure
 
 
-def first_request(incarnation: str) -> int:
+def request_id_base(incarnation: str) -> int:
     """Return the base of an incarnation's request IDs, which keeps a late response from matching after a restart."""
-    return crc32(incarnation.encode()) % (1 << _LIFE_BITS) << _COUNTER_BITS
+    return crc32(incarnation.encode()) % (1 << _INCARNATION_BITS) << _COUNTER_BITS
 
 
 def counter_in(request_id: int) -> int:
@@ -188,7 +188,7 @@ class Identity(Struct, frozen=True, gc=False):
     generation: int
     retired: tuple[str, ...] = ()
     address: str = ""
-    understands: int = 0
+    command_version: int = 0
 
 
 class LiveLink(Struct, frozen=True, gc=False):
@@ -199,7 +199,7 @@ class LiveLink(Struct, frozen=True, gc=False):
     store_id: str
 
 
-class Refusal(Struct, frozen=True, gc=False):
+class Rejection(Struct, frozen=True, gc=False):
     """The reason for rejecting a handshake, logged on both sides."""
 
     code: str
@@ -268,7 +268,7 @@ def decode_welcome(data: bytes) -> Welcome:
         raise ProtocolViolation(f"the welcome is malformed: {error}") from None
 
 
-def judge(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLink, ...]) -> Refusal | None:
+def check_hello(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLink, ...]) -> Rejection | None:
     """Validate the handshake of an authenticated dialer, and return None to accept it.
 
     Args:
@@ -277,7 +277,7 @@ def judge(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLi
         live: Recently active inbound links.
     """
     if hello.protocol != PROTOCOL_VERSION:
-        return Refusal(
+        return Rejection(
             PROTOCOL_VERSION_DIFFERS,
             f"{hello.node} speaks link protocol {hello.protocol}, {me.node} speaks {PROTOCOL_VERSION}",
             "run versions of Skerry that share a link protocol",
@@ -288,50 +288,52 @@ def judge(hello: Hello, me: Identity, peers: Collection[str], live: tuple[LiveLi
         if hello.cluster_id != me.cluster_id:
             return _wrong_cluster(hello, me, hello.cluster_id, me.cluster_id)
         if hello.generation != me.generation:
-            return Refusal(
+            return Rejection(
                 WRONG_GENERATION,
                 f"{hello.node} has generation {hello.generation}, but {me.node} has {me.generation}",
                 "the cluster was restored: restart the older replica with an empty directory and --join",
             )
     if hello.to != me.node:
-        return Refusal(
+        return Rejection(
             WRONG_NODE,
             f"{hello.node} dialed {hello.to}, but this address is {me.node}",
             f"correct the address of {hello.to} in replica.peers of {hello.node}",
         )
-    return _judge_name(hello, me, peers) or _judge_store(hello, me, live)
+    return _check_node(hello, me, peers) or _check_store(hello, me, live)
 
 
-def _judge_name(hello: Hello, me: Identity, peers: Collection[str]) -> Refusal | None:
+def _check_node(hello: Hello, me: Identity, peers: Collection[str]) -> Rejection | None:
     """Require a known replica ID, unless the dialer is in this cluster: it may have been added while we were down."""
     if hello.node == me.node:
-        return Refusal(
+        return Rejection(
             DUPLICATE_NODE, f"another process uses the replica ID {me.node}", "give each replica its own replica.id"
         )
     related = hello.cluster_id != "" and hello.address != "" and me.cluster_id in ("", hello.cluster_id)
     if hello.node not in peers and not related:
-        return Refusal(UNKNOWN_NODE, f"replica {hello.node} is unknown to {me.node}", "start it with --join to add it")
+        return Rejection(
+            UNKNOWN_NODE, f"replica {hello.node} is unknown to {me.node}", "start it with --join to add it"
+        )
     return None
 
 
-def _judge_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Refusal | None:
+def _check_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Rejection | None:
     """Reject a store that was replaced, and a store or replica ID that another live process is using."""
     store = hello.store_id
     if store in me.retired:
-        return Refusal(
+        return Rejection(
             RETIRED_STORE,
             f"store {store[:8]}… of {hello.node} was removed or replaced, and may no longer connect",
             f"unless {hello.node} was removed on purpose, start it with an empty or its current data directory",
         )
     others = [link for link in live if link.incarnation != hello.incarnation]
     if store == me.store_id or store in [link.store_id for link in others]:
-        return Refusal(
+        return Rejection(
             DUPLICATE_STORE,
             f"store {store[:8]}… of {hello.node} is in use by another live process",
             "stop the other process; never start a copy of a data directory",
         )
     if hello.node in [link.node for link in others]:
-        return Refusal(
+        return Rejection(
             DUPLICATE_NODE,
             f"another live process uses the replica ID {hello.node}",
             "give each replica its own replica.id, or stop the other process",
@@ -339,8 +341,8 @@ def _judge_store(hello: Hello, me: Identity, live: tuple[LiveLink, ...]) -> Refu
     return None
 
 
-def _wrong_cluster(hello: Hello, me: Identity, theirs: str, ours: str) -> Refusal:
-    return Refusal(
+def _wrong_cluster(hello: Hello, me: Identity, theirs: str, ours: str) -> Rejection:
+    return Rejection(
         WRONG_CLUSTER,
         f"{hello.node} belongs to cluster {theirs!r}, {me.node} to {ours!r}",
         "check cluster.name, the data directories and the addresses in replica.peers",

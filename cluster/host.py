@@ -13,13 +13,13 @@ from typing import Any, Protocol
 
 from cluster.aiohttp_network import AiohttpNetwork
 from cluster.clock import SystemClock, WallClock
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from cluster.network import Network
-from cluster.program import program
+from cluster.program import build_version
 from cluster.trace import Tracer, new_incarnation
 from cluster.trace_writer import file_tracer
 from raft.disk import RealDisk
-from raft.protocols import Dice, Disk, Threads
+from raft.protocols import Rng, Disk, Threads
 from raft.threads import SystemThreads
 
 GC_FIRST_GENERATION = 5_000
@@ -35,7 +35,7 @@ class Host(Protocol):
         ...
 
     @property
-    def dice(self) -> Dice:
+    def rng(self) -> Rng:
         """The random number generator."""
         ...
 
@@ -50,7 +50,7 @@ class Host(Protocol):
         ...
 
     @property
-    def program(self) -> str:
+    def version(self) -> str:
         """The version of the running Skerry build."""
         ...
 
@@ -71,7 +71,7 @@ class Host(Protocol):
         """
         ...
 
-    def settle(self) -> None:
+    def startup_complete(self) -> None:
         """Signal that startup is complete and all long-lived objects exist."""
         ...
 
@@ -85,10 +85,10 @@ class SystemHost:
 
     def __init__(self, routes: Mapping[str, str] | None = None) -> None:
         self.clock: WallClock = SystemClock()
-        self.dice: Dice = SystemDice()
+        self.rng: Rng = SystemRng()
         self.threads: Threads = SystemThreads()
         self.network: Network = AiohttpNetwork(routes)
-        self.program = program()
+        self.version = build_version()
 
     def disk(self, directory: str) -> RealDisk:
         """Open a directory on the local file system."""
@@ -102,18 +102,18 @@ class SystemHost:
             node,
             Path(directory) if directory else None,
             self.clock,
-            incarnation=new_incarnation(self.dice),
+            incarnation=new_incarnation(self.rng),
             roll_bytes=roll_bytes,
             heartbeat_sample=heartbeat_sample,
-            meta={**meta, "revision": self.program},
+            meta={**meta, "revision": self.version},
         )
 
-    def settle(self) -> None:
+    def startup_complete(self) -> None:
         """Tune the garbage collector."""
-        tame_collector()
+        tune_gc()
 
 
-def tame_collector() -> None:
+def tune_gc() -> None:
     """Exclude all existing objects from garbage collection, and collect less often.
 
     Long-lived data created later should be untracked (`gc=False`, bytes, arrays). Otherwise a full collection scans it

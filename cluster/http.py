@@ -30,10 +30,10 @@ from cluster.errors import (
     Unauthorized,
     UnsupportedMediaType,
 )
-from cluster.network import Answer, Request
-from cluster.paths import Found, Paths
-from cluster.problems import PROBLEM_TYPE, STATUSES, Problem, problem_answer, problem_of
-from cluster.security import Authority, Scope
+from cluster.network import Response, Request
+from cluster.paths import RouteMatch, Router
+from cluster.problems import PROBLEM_TYPE, STATUSES, Problem, problem_response, problem_of
+from cluster.security import Authorizer, Scope
 from raft.errors import SkerryError
 
 JSON = "application/json"
@@ -123,7 +123,7 @@ class Api:
         *,
         title: str,
         version: str,
-        authority: Authority,
+        authority: Authorizer,
         leader: Callable[[], str | None] = lambda: None,
         statuses: Mapping[str, int] | None = None,
         limits: HttpLimits | None = None,
@@ -137,55 +137,57 @@ class Api:
         self._requests = 0
         self._streams = 0
         self._log = structlog.get_logger("http")
-        self._description: bytes | None = None
-        self._describe = partial(describe, routes, title=title, version=version, statuses=self.statuses)
-        described = Route(
+        self._openapi_json: bytes | None = None
+        self._build_openapi = partial(openapi_document, routes, title=title, version=version, statuses=self.statuses)
+        openapi_route = Route(
             method="GET",
             path="/openapi.json",
             handler=self._openapi,
             summary="Get this OpenAPI document.",
             scope=Scope.PUBLIC,
         )
-        self._paths: Paths[Bound] = Paths()
-        for route in (*routes, described):
-            self._paths.add(route.path, route.method, Bound(route))
+        self._router: Router[CompiledRoute] = Router()
+        for route in (*routes, openapi_route):
+            self._router.add(route.path, route.method, CompiledRoute(route))
             if route.method == "GET" and not route.stream:
-                self._paths.add(route.path, "HEAD", Bound(route))  # aiohttp omits the body
+                self._router.add(route.path, "HEAD", CompiledRoute(route))  # aiohttp omits the body
 
-    async def answer(self, request: Request) -> Answer | None:
+    async def respond(self, request: Request) -> Response | None:
         """Handle one request. Return None if the response was streamed."""
-        found = self._paths.find(request.path)
+        found = self._router.find(request.path)
         if self._observe is None:
-            return await self._guarded(request, found)
+            return await self._dispatch(request, found)
         clock = asyncio.get_running_loop().time
         started = clock()
-        answer = await self._guarded(request, found)
+        response = await self._dispatch(request, found)
         path = found.path if found is not None else ""
         method = request.method if request.method in HTTPMethod.__members__ else ""  # keeps the metric's labels bounded
-        self._observe(method, path, answer.status if answer is not None else 200, clock() - started)
-        return answer
+        self._observe(method, path, response.status if response is not None else 200, clock() - started)
+        return response
 
-    async def _guarded(self, request: Request, found: Found[Bound] | None) -> Answer | None:
+    async def _dispatch(self, request: Request, found: RouteMatch[CompiledRoute] | None) -> Response | None:
         """Dispatch a request, turning exceptions into problem documents."""
         try:
-            bound, parameters = _bound(request, found)
-            route = bound.route
+            compiled, parameters = _select_route(request, found)
+            route = compiled.route
             scope = self.authority.check(request.header("Authorization"), route.scope)
-            self._enter(route.stream)
+            self._acquire_slot(route.stream)
             try:
                 query, body = _query(request, route.query), None
-                if bound.decoder is not None:
-                    data = self._body(route, request)
-                    body = _decode(bound.decoder, data if data is not None else await self._arriving(route, request))
+                if compiled.decoder is not None:
+                    data = self._buffered_body(route, request)
+                    body = _decode(
+                        compiled.decoder, data if data is not None else await self._read_body(route, request)
+                    )
                 result = await route.handler(Call(request, parameters, body, query, scope))
-                return None if route.stream else _answer(route, result)
+                return None if route.stream else _encode_response(route, result)
             finally:
-                self._leave(route.stream)
+                self._release_slot(route.stream)
         except SkerryError as error:
             headers = (
                 {"Allow": ",".join(sorted(found.by_method))} if found and isinstance(error, MethodNotAllowed) else None
             )
-            return problem_answer(self._problem(error), headers)
+            return problem_response(self._problem(error), headers)
         except (ConnectionError, asyncio.CancelledError):
             raise
         except Exception:
@@ -194,9 +196,9 @@ class Api:
                 "unexpected error in this replica",
                 hint="see its log; the change may have taken effect, so retry with the same request id",
             )
-            return problem_answer(msgspec.structs.replace(self._problem(failure), outcome="unknown"))
+            return problem_response(msgspec.structs.replace(self._problem(failure), outcome="unknown"))
 
-    def _enter(self, stream: bool) -> None:
+    def _acquire_slot(self, stream: bool) -> None:
         """Take a request or stream slot; raises TooManyRequests."""
         if stream:
             if self._streams >= self.limits.streams_max:
@@ -207,13 +209,13 @@ class Api:
                 raise TooManyRequests("too many requests in progress", hint="retry later")
             self._requests += 1
 
-    def _leave(self, stream: bool) -> None:
+    def _release_slot(self, stream: bool) -> None:
         if stream:
             self._streams -= 1
         else:
             self._requests -= 1
 
-    def _body(self, route: Route, request: Request) -> bytes | None:
+    def _buffered_body(self, route: Route, request: Request) -> bytes | None:
         """Validate the body's type and size. Return the body if it has fully arrived."""
         media = request.header("Content-Type")
         if media != JSON:
@@ -226,12 +228,12 @@ class Api:
         bytes_max = route.body_bytes_max or self.limits.body_bytes_max
         if request.length is not None and request.length > bytes_max:
             raise _too_large(bytes_max)
-        data = request.arrived()
+        data = request.buffered_body()
         if data is not None and len(data) > bytes_max:
             raise _too_large(bytes_max)
         return data
 
-    async def _arriving(self, route: Route, request: Request) -> bytes:
+    async def _read_body(self, route: Route, request: Request) -> bytes:
         """Read the body, enforcing the size limit and the timeout."""
         data, bytes_max = bytearray(), route.body_bytes_max or self.limits.body_bytes_max
         try:
@@ -247,15 +249,15 @@ class Api:
         return bytes(data)
 
     async def _openapi(self, call: Call) -> bytes:
-        if self._description is None:
-            self._description = msgspec.json.encode(self._describe())
-        return self._description
+        if self._openapi_json is None:
+            self._openapi_json = msgspec.json.encode(self._build_openapi())
+        return self._openapi_json
 
     def _problem(self, error: SkerryError) -> Problem:
         return problem_of(error, self._leader(), self.statuses)
 
 
-class Bound:
+class CompiledRoute:
     """A route with its prebuilt body decoder."""
 
     def __init__(self, route: Route) -> None:
@@ -263,17 +265,17 @@ class Bound:
         self.decoder = msgspec.json.Decoder(route.body) if route.body is not None else None
 
 
-def _bound(request: Request, found: Found[Bound] | None) -> tuple[Bound, dict[str, str]]:
+def _select_route(request: Request, found: RouteMatch[CompiledRoute] | None) -> tuple[CompiledRoute, dict[str, str]]:
     """Return the route for the request's method, and the path parameters."""
     if found is None:
         raise NotFound(f"path not found: {unquote(request.path)[:200]}", hint=_PATHS_HINT)
-    bound = found.by_method.get(request.method)
-    if bound is None:
+    compiled = found.by_method.get(request.method)
+    if compiled is None:
         allowed = ", ".join(sorted(found.by_method))
         raise MethodNotAllowed(
             f"{request.method} is not allowed for {unquote(request.path)[:200]}", hint=f"use {allowed}"
         )
-    return bound, found.parameters
+    return compiled, found.parameters
 
 
 def _too_large(bytes_max: int) -> BodyTooLarge:
@@ -288,8 +290,8 @@ def _decode(decoder: msgspec.json.Decoder[Any], data: bytes) -> Any:
         path = path.replace("`", "") or "$"
         raise BadRequest(f"{message} at {path}", hint="GET /openapi.json has the schema", path=path) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        why = str(error) if data else "it is empty"
-        raise BadRequest(f"the body is not JSON: {why}", hint="send one JSON document", path="$") from None
+        reason = str(error) if data else "it is empty"
+        raise BadRequest(f"the body is not JSON: {reason}", hint="send one JSON document", path="$") from None
 
 
 def _query(request: Request, query: type[Struct] | None) -> Any:
@@ -316,12 +318,12 @@ def _query(request: Request, query: type[Struct] | None) -> Any:
         raise BadRequest(f"{message} at {path}", hint="GET /openapi.json has the schema", path=path) from None
 
 
-def _answer(route: Route, result: Any) -> Answer:
+def _encode_response(route: Route, result: Any) -> Response:
     if result is None:
-        return Answer(204, media="")
+        return Response(204, media="")
     if isinstance(result, str):
-        return Answer(route.status, result.encode(), f"{route.media}; charset=utf-8")
-    return Answer(route.status, result if isinstance(result, bytes) else msgspec.json.encode(result), route.media)
+        return Response(route.status, result.encode(), f"{route.media}; charset=utf-8")
+    return Response(route.status, result if isinstance(result, bytes) else msgspec.json.encode(result), route.media)
 
 
 # --- OpenAPI ---
@@ -330,19 +332,21 @@ _COMPONENTS = "#/components/schemas/"
 _PARAMETER = re.compile(r"{(\w+)(?::[^}]*)?}")
 
 
-def describe(routes: Sequence[Route], *, title: str, version: str, statuses: Mapping[str, int]) -> dict[str, Any]:
+def openapi_document(
+    routes: Sequence[Route], *, title: str, version: str, statuses: Mapping[str, int]
+) -> dict[str, Any]:
     """Build the OpenAPI 3.1 document for a route table."""
     types = _types(routes)
     schemas, components = msgspec.json.schema_components(types, ref_template=_COMPONENTS + "{name}")
-    of = dict(zip(map(id, types), schemas, strict=True))
+    by_key = dict(zip(map(id, types), schemas, strict=True))
     queries = {
-        id(route.query): of[id(route.query)]["$ref"].removeprefix(_COMPONENTS) for route in routes if route.query
+        id(route.query): by_key[id(route.query)]["$ref"].removeprefix(_COMPONENTS) for route in routes if route.query
     }
-    of |= {query: components[name]["properties"] for query, name in queries.items()}
+    by_key |= {query: components[name]["properties"] for query, name in queries.items()}
     paths: dict[str, Any] = {}
     for route in routes:
         components |= route.schemas() if route.schemas else {}
-        paths.setdefault(_template(route.path), {})[route.method.lower()] = _operation(route, of, statuses)
+        paths.setdefault(_template(route.path), {})[route.method.lower()] = _operation(route, by_key, statuses)
     return {
         "openapi": "3.1.0",
         "info": {"title": title, "version": version},
@@ -395,9 +399,9 @@ def _path_parameters(route: Route) -> list[dict[str, Any]]:
 def _query_parameters(route: Route, schemas: Mapping[int, Any]) -> list[dict[str, Any]]:
     if route.query is None:
         return []
-    of = schemas[id(route.query)]
+    by_key = schemas[id(route.query)]
     return [
-        {"name": field.encode_name, "in": "query", "required": field.required, "schema": of[field.encode_name]}
+        {"name": field.encode_name, "in": "query", "required": field.required, "schema": by_key[field.encode_name]}
         for field in msgspec.structs.fields(route.query)
     ]
 

@@ -21,15 +21,15 @@ from cluster.framing import (
     Identity,
     Item,
     LiveLink,
-    Refusal,
+    Rejection,
     Welcome,
     decode_frame,
     decode_hello,
     decode_item,
     encode_welcome,
-    judge,
+    check_hello,
 )
-from cluster.network import Answer, Channel, ChannelClosed, Knock, NotAnUpgrade
+from cluster.network import Response, Channel, ChannelClosed, UpgradeRequest, NotAnUpgrade
 from cluster.problems import PROBLEM_TYPE
 from cluster.security import bearer, tokens_equal
 from cluster.trace import Tracer
@@ -41,21 +41,21 @@ LIVE_NS = 1_500_000_000
 SILENT_NS = 10_000_000_000
 """A link that is silent for this long is closed."""
 LINKS_PER_PEER_MAX = 64
-REFUSALS_LOGGED_NS = 5_000_000_000
+REJECTION_LOG_INTERVAL_NS = 5_000_000_000
 CLOSE_S = 0.2
 _ONLY_REPLICAS = "this path is only for Skerry replicas"
 
 
-class Inbound:
+class InboundLink:
     """One accepted link from a peer."""
 
-    __slots__ = ("channel", "heard_ns", "incarnation", "peer", "received_bytes", "store_id", "understands")
+    __slots__ = ("channel", "heard_ns", "incarnation", "peer", "received_bytes", "store_id", "command_version")
 
     def __init__(self, hello: Hello, channel: Channel, now_ns: int) -> None:
         self.peer = hello.node
         self.store_id = hello.store_id
         self.incarnation = hello.incarnation
-        self.understands = hello.understands
+        self.command_version = hello.command_version
         self.channel = channel
         self.heard_ns = now_ns
         self.received_bytes = 0
@@ -65,10 +65,10 @@ class Inbound:
         self.channel.cut()
 
 
-OnItem = Callable[[Inbound, Item, int], None]
+OnItem = Callable[[InboundLink, Item, int], None]
 
 
-class Gate:
+class LinkAcceptor:
     """Accepts links at ``/v1/links``.
 
     Args:
@@ -86,7 +86,7 @@ class Gate:
         identity: Callable[[], Identity],
         peers: Collection[str],
         token: str,
-        met: Callable[[str, str], None],
+        on_hello: Callable[[str, str], None],
         clock: Clock,
         tracer: Tracer,
         on_item: OnItem,
@@ -96,14 +96,14 @@ class Gate:
         self._identity = identity
         self._peers = peers
         self._token = token
-        self._met = met
+        self._on_hello = on_hello
         self._clock = clock
         self._tracer = tracer
         self._on_item = on_item
         self._on_silent = on_silent
         self._log = log
-        self._links: dict[str, list[Inbound]] = {}
-        self._refusals: dict[tuple[str, str], int] = {}
+        self._links: dict[str, list[InboundLink]] = {}
+        self._rejections_logged: dict[tuple[str, str], int] = {}
         self._closing = False
 
     def heard_ns(self, peer: str) -> int | None:
@@ -114,40 +114,40 @@ class Gate:
         """Return the number of open links from `peer`."""
         return len(self._links.get(peer, ()))
 
-    def understands(self, peer: str) -> int | None:
+    def command_version(self, peer: str) -> int | None:
         """Return the command version that `peer` advertised on its newest link, or None if it has no link."""
         links = self._links.get(peer)
-        return links[-1].understands if links else None
+        return links[-1].command_version if links else None
 
     def received_bytes(self, peer: str) -> int:
         """Return the bytes received on the open links from `peer`."""
         return sum(link.received_bytes for link in self._links.get(peer, ()))
 
-    async def handle(self, knock: Knock) -> Answer | None:
+    async def handle(self, request: UpgradeRequest) -> Response | None:
         """Validate the handshake, then receive frames until the link closes."""
         try:
-            hello = decode_hello(knock.header(HELLO_HEADER))
+            hello = decode_hello(request.header(HELLO_HEADER))
         except ProtocolViolation as error:
-            return self._refuse("?", Refusal(BAD_HELLO, str(error), _ONLY_REPLICAS), knock)
-        refusal = self._judge(hello, knock)
-        if refusal is not None:
-            return self._refuse(hello.node, refusal, knock)
+            return self._reject("?", Rejection(BAD_HELLO, str(error), _ONLY_REPLICAS), request)
+        rejection = self._check(hello, request)
+        if rejection is not None:
+            return self._reject(hello.node, rejection, request)
         try:
-            channel = await knock.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
+            channel = await request.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
         except NotAnUpgrade as error:
-            return self._refuse(hello.node, Refusal(BAD_HELLO, str(error), _ONLY_REPLICAS), knock)
+            return self._reject(hello.node, Rejection(BAD_HELLO, str(error), _ONLY_REPLICAS), request)
         except ConnectionError:  # the dialer abandoned this attempt
-            return Answer(400)
-        link = Inbound(hello, channel, self._clock.now_ns())
-        self._met(hello.node, hello.address)
-        self._enter(link)
+            return Response(400)
+        link = InboundLink(hello, channel, self._clock.now_ns())
+        self._on_hello(hello.node, hello.address)
+        self._register(link)
         try:
-            await self._welcome(channel)
+            await self._send_welcome(channel)
             await self._receive(link)
         except ConnectionError as error:
             self._log.info("link ended early", peer=link.peer, why=type(error).__name__)
         finally:
-            self._leave(link)
+            self._unregister(link)
         return None
 
     def sweep(self) -> None:
@@ -171,17 +171,17 @@ class Gate:
             for link in tuple(links):
                 link.cut()
 
-    def _judge(self, hello: Hello, knock: Knock) -> Refusal | None:
-        given = bearer(knock.header("Authorization"))
+    def _check(self, hello: Hello, request: UpgradeRequest) -> Rejection | None:
+        given = bearer(request.header("Authorization"))
         if not tokens_equal(given or "", self._token):
-            return Refusal(
+            return Rejection(
                 BAD_TOKEN, f"{hello.node} sent a wrong or no link token", "use the same link token everywhere"
             )
         if self._closing:
-            return Refusal(STOPPING, f"{self._identity().node} is stopping", "no action needed: the peer reconnects")
+            return Rejection(STOPPING, f"{self._identity().node} is stopping", "no action needed: the peer reconnects")
         links = self._links.get(hello.node, ())
         if len(links) >= LINKS_PER_PEER_MAX:
-            return Refusal(TOO_MANY_LINKS, f"{hello.node} has {len(links)} links open", "retry")
+            return Rejection(TOO_MANY_LINKS, f"{hello.node} has {len(links)} links open", "retry")
         now_ns = self._clock.now_ns()
         live = tuple(
             LiveLink(link.peer, link.incarnation, link.store_id)
@@ -189,36 +189,44 @@ class Gate:
             for link in each
             if now_ns - link.heard_ns < LIVE_NS
         )
-        return judge(hello, self._identity(), self._peers, live)
+        return check_hello(hello, self._identity(), self._peers, live)
 
-    def _refuse(self, node: str, refusal: Refusal, knock: Knock) -> Answer:
+    def _reject(self, node: str, rejection: Rejection, request: UpgradeRequest) -> Response:
         now_ns = self._clock.now_ns()
-        key = (node if node in self._peers else "?", refusal.code)
-        if refusal.code != STOPPING and now_ns - self._refusals.get(key, -REFUSALS_LOGGED_NS) >= REFUSALS_LOGGED_NS:
-            self._refusals[key] = now_ns
+        key = (node if node in self._peers else "?", rejection.code)
+        if (
+            rejection.code != STOPPING
+            and now_ns - self._rejections_logged.get(key, -REJECTION_LOG_INTERVAL_NS) >= REJECTION_LOG_INTERVAL_NS
+        ):
+            self._rejections_logged[key] = now_ns
             self._log.error(
-                "link refused", peer=node, code=refusal.code, why=refusal.message, hint=refusal.hint, ip=knock.remote
+                "link refused",
+                peer=node,
+                code=rejection.code,
+                why=rejection.message,
+                hint=rejection.hint,
+                ip=request.remote,
             )
-            self._tracer.emit("conn", peer=node, what="refused", why=refusal.code, by=self._tracer.node)
-        status = 401 if refusal.code == BAD_TOKEN else 400 if refusal.code == BAD_HELLO else 409
+            self._tracer.emit("conn", peer=node, what="refused", why=rejection.code, by=self._tracer.node)
+        status = 401 if rejection.code == BAD_TOKEN else 400 if rejection.code == BAD_HELLO else 409
         document = {
-            "type": f"urn:skerry:problem:{refusal.code}",
-            "title": refusal.code,
+            "type": f"urn:skerry:problem:{rejection.code}",
+            "title": rejection.code,
             "status": status,
-            "detail": refusal.message,
-            "code": refusal.code,
-            "hint": refusal.hint,
+            "detail": rejection.message,
+            "code": rejection.code,
+            "hint": rejection.hint,
             "retryable": False,
             "outcome": "not-done",
         }
-        return Answer(status, msgspec.json.encode(document), PROBLEM_TYPE, {REFUSED_HEADER: refusal.code})
+        return Response(status, msgspec.json.encode(document), PROBLEM_TYPE, {REFUSED_HEADER: rejection.code})
 
-    async def _welcome(self, channel: Channel) -> None:
+    async def _send_welcome(self, channel: Channel) -> None:
         me = self._identity()
         welcome = Welcome(PROTOCOL_VERSION, me.node, me.store_id, me.incarnation, me.cluster_id)
         await channel.send_bytes(encode_welcome(welcome))
 
-    def _enter(self, link: Inbound) -> None:
+    def _register(self, link: InboundLink) -> None:
         """Register a link. One process may have several: it closes the older ones once the new one works."""
         links = self._links.setdefault(link.peer, [])
         for other in tuple(links):
@@ -226,23 +234,23 @@ class Gate:
                 other.cut()  # `check_hello` has established that its process is dead
         links.append(link)
 
-    def _leave(self, link: Inbound) -> None:
+    def _unregister(self, link: InboundLink) -> None:
         self._links[link.peer].remove(link)
         if not self._links[link.peer]:
             self._on_silent(link.peer)
 
-    async def _receive(self, link: Inbound) -> None:
+    async def _receive(self, link: InboundLink) -> None:
         channel = link.channel
         try:
             while True:
-                self._take_frame(link, await channel.receive())
+                self._handle_frame(link, await channel.receive())
         except ChannelClosed:
             return
         except ProtocolViolation as error:
-            self._violation(link, str(error))
+            self._report_violation(link, str(error))
             link.cut()
 
-    def _take_frame(self, link: Inbound, data: bytes) -> None:
+    def _handle_frame(self, link: InboundLink, data: bytes) -> None:
         """Decode a frame and dispatch its items; raises ProtocolViolation."""
         link.heard_ns = self._clock.now_ns()
         link.received_bytes += len(data)
@@ -251,6 +259,6 @@ class Gate:
         for raw in frame.items:
             self._on_item(link, decode_item(raw), len(raw))
 
-    def _violation(self, link: Inbound, why: str) -> None:
+    def _report_violation(self, link: InboundLink, why: str) -> None:
         self._log.error("link closed: protocol violation by the peer", peer=link.peer, why=why[:300])
         self._tracer.emit("conn", peer=link.peer, what="closed", why="protocol-violation")

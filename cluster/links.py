@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.dialing import LinkContext, dial
 from cluster.framing import (
     BATCH_BYTES,
@@ -38,7 +38,7 @@ PING_NS_DEFAULT = 250_000_000
 SUSPECT_NS = 1_000_000_000
 SUSPECT_PINGS = 2.5
 """A link is suspect after `SUSPECT_NS` without a pong, or after this many ping intervals if that is longer."""
-UNPROVEN_NS = 3_000_000_000
+UNRESPONSIVE_NS = 3_000_000_000
 STUCK_NS = 2_000_000_000
 ATTEMPTS_MAX = 16
 ATTEMPT_DEADLINE_S = 5.0
@@ -48,17 +48,17 @@ DRIFT_NS = 1_000_000
 """The maximum drift between two clocks from one ping to the next."""
 
 
-class Session:
+class LinkSession:
     """One established outgoing WebSocket."""
 
-    __slots__ = ("ahead_ns", "channel", "number", "opened_ns", "proven_ns", "tasks", "welcome", "writing_since_ns")
+    __slots__ = ("ahead_ns", "channel", "number", "opened_ns", "last_pong_ns", "tasks", "welcome", "writing_since_ns")
 
     def __init__(self, channel: Channel, number: int, welcome: Welcome, now_ns: int) -> None:
         self.channel = channel
         self.number = number
         self.welcome = welcome
         self.opened_ns = now_ns
-        self.proven_ns = now_ns
+        self.last_pong_ns = now_ns
         self.ahead_ns: int | None = None
         """A lower bound on how far the peer's clock is ahead of ours; None until the first pong."""
         self.writing_since_ns = 0
@@ -91,11 +91,11 @@ class PeerLink:
         self.address = address
         self.outbox = Outbox()
         self.trace = WireTrace(context.tracer, peer)
-        self.session: Session | None = None
+        self.session: LinkSession | None = None
         self.sent_bytes = 0
         self.sent_messages = 0
         self.rtt_ns = 0
-        self.why_down = "not dialed yet"
+        self.down_reason = "not dialed yet"
         self.absent = False
         self._context = context
         self._suspect_ns = max(SUSPECT_NS, int(SUSPECT_PINGS * context.ping_ns))
@@ -104,13 +104,13 @@ class PeerLink:
         self._log = context.log.bind(peer=peer, address=address)
         self._attempts: list[asyncio.Task[None]] = []
         self._failures = 0
-        self._refused = ""
+        self._rejection_code = ""
         self._sessions = 0
         self._pings = 0
         self._ping_sent_ns = self._ping_due_ns = 0
-        self._unproven_reported = False
-        self._changed = Bell()
-        self._writer_wakes: asyncio.Future[None] | None = None
+        self._unresponsive_reported = False
+        self._changed = Wakeup()
+        self._writer_wakeup: asyncio.Future[None] | None = None
         self._up_waiters: set[asyncio.Future[None]] = set()
         self._group: asyncio.TaskGroup | None = None
 
@@ -137,20 +137,20 @@ class PeerLink:
             self.outbox.control.append(pong)
             asyncio.get_running_loop().call_soon(self._wake_writer)
 
-    def proven(self, pong: Pong) -> None:
+    def on_pong(self, pong: Pong) -> None:
         """Record a pong: the link is alive, and the peer's clock offset can be updated."""
         session = self.session
         if session is not None and session.number == pong.link:
-            session.proven_ns = self._context.clock.now_ns()
+            session.last_pong_ns = self._context.clock.now_ns()
             if pong.at_ns:  # a delayed pong underestimates the offset, so keep the best recent estimate
-                ahead_ns = pong.at_ns - session.proven_ns
+                ahead_ns = pong.at_ns - session.last_pong_ns
                 known_ns = session.ahead_ns
                 session.ahead_ns = ahead_ns if known_ns is None else max(ahead_ns, known_ns - DRIFT_NS)
-            self._unproven_reported = False
+            self._unresponsive_reported = False
             if pong.number == self._pings:
-                self.rtt_ns = session.proven_ns - self._ping_sent_ns
+                self.rtt_ns = session.last_pong_ns - self._ping_sent_ns
 
-    def peer_ns(self, after_s: float) -> int:
+    def peer_clock_ns(self, after_s: float) -> int:
         """Estimate the peer's clock `after_s` seconds from now; 0 if unknown.
 
         The estimate is early by a pong's travel time, which is also what a response needs to get back.
@@ -159,7 +159,7 @@ class PeerLink:
             return 0
         return max(1, self._context.clock.now_ns() + self.session.ahead_ns + int(after_s * 1e9))
 
-    def moved(self, address: str) -> None:
+    def set_address(self, address: str) -> None:
         """Use a new address from the next dial on."""
         if address != self.address:
             self.address = address
@@ -185,7 +185,7 @@ class PeerLink:
         try:
             async with asyncio.TaskGroup() as self._group:
                 while True:
-                    await self._changed.wait(self._tend())
+                    await self._changed.wait(self._check())
         finally:
             if (session := self.session) is not None:
                 self.session = None
@@ -193,21 +193,21 @@ class PeerLink:
 
     # ---- health checks ----
 
-    def _tend(self) -> float:
+    def _check(self) -> float:
         """Check the link, dialing or pinging as needed. Return the seconds until the next check."""
         session, now_ns = self.session, self._context.clock.now_ns()
         if session is None:
             self._start_attempt()
             return self._delay_s()
         if session.writing_since_ns and now_ns - session.writing_since_ns > STUCK_NS:
-            self._lost(session, "stuck")
+            self._on_session_lost(session, "stuck")
             return 0.0
-        silence_ns = now_ns - session.proven_ns
-        if silence_ns > UNPROVEN_NS and not self._unproven_reported:
-            self._unproven_reported = True
+        silence_ns = now_ns - session.last_pong_ns
+        if silence_ns > UNRESPONSIVE_NS and not self._unresponsive_reported:
+            self._unresponsive_reported = True
             self._on_lost(self.peer, "no pong for 3 s")
         # A new connection without any pong has just completed a handshake, so the reverse link is the likely culprit.
-        suspect = silence_ns > (self._suspect_ns if session.proven_ns > session.opened_ns else UNPROVEN_NS)
+        suspect = silence_ns > (self._suspect_ns if session.last_pong_ns > session.opened_ns else UNRESPONSIVE_NS)
         if suspect:
             self._start_attempt()
         if self._ping_due_ns <= now_ns:
@@ -217,7 +217,7 @@ class PeerLink:
             return self._delay_s()
         return (self._ping_due_ns - now_ns) / 1e9
 
-    def _ping(self, session: Session, now_ns: int) -> None:
+    def _ping(self, session: LinkSession, now_ns: int) -> None:
         self._pings += 1
         self._ping_sent_ns, self._ping_due_ns = now_ns, now_ns + self._context.ping_ns
         self.outbox.control.append(Ping(session.number, self._pings))
@@ -225,9 +225,9 @@ class PeerLink:
     def _delay_s(self) -> float:
         """Return the jittered delay before the next dial: at most 190 ms, or 625 ms after a rejected handshake."""
         base_ms = min(DELAY_MAX_MS, DELAY_FIRST_MS << min(self._failures, 8))
-        if self._refused and self._refused != DUPLICATE_STORE:
+        if self._rejection_code and self._rejection_code != DUPLICATE_STORE:
             base_ms = DELAY_REFUSED_MS
-        return base_ms * (75 + self._context.dice.below(51)) / 100_000
+        return base_ms * (75 + self._context.rng.below(51)) / 100_000
 
     # ---- dialing ----
 
@@ -245,14 +245,14 @@ class PeerLink:
             async with asyncio.timeout(ATTEMPT_DEADLINE_S):
                 channel, welcome = await dial(self._context, self.peer, self.address)
         except DialRefused as error:
-            self._note_refused(error)
+            self._on_rejected(error)
         except TimeoutError:
-            self._note_failure("timeout")
+            self._on_dial_failed("timeout")
         except ConnectionError as error:
-            absent = isinstance(error, DialFailed) and error.nobody_listens
-            self._note_failure(str(error), absent=absent)
+            absent = isinstance(error, DialFailed) and error.connection_refused
+            self._on_dial_failed(str(error), absent=absent)
         except ProtocolViolation as error:
-            self._note_failure(str(error))
+            self._on_dial_failed(str(error))
         else:
             self._adopt(channel, welcome)
 
@@ -260,9 +260,9 @@ class PeerLink:
         """Replace the current connection with a new one, keeping the queued items."""
         assert self._group is not None, "adopting before run()"
         old, self._sessions = self.session, self._sessions + 1
-        session = Session(channel, self._sessions, welcome, self._context.clock.now_ns())
+        session = LinkSession(channel, self._sessions, welcome, self._context.clock.now_ns())
         self.session = session
-        self._failures, self._refused, self.why_down, self.absent = 0, "", "", False
+        self._failures, self._rejection_code, self.down_reason, self.absent = 0, "", "", False
         self._ping_sent_ns = self._ping_due_ns = 0
         if old is not None:
             self._retire(old)
@@ -282,35 +282,35 @@ class PeerLink:
         for waiter in self._up_waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        self._changed.ring()
+        self._changed.set()
 
-    def _note_refused(self, error: DialRefused) -> None:
+    def _on_rejected(self, error: DialRefused) -> None:
         code = error.header(REFUSED_HEADER) or f"http-{error.status}"
-        if code not in (self._refused, STOPPING):
+        if code not in (self._rejection_code, STOPPING):
             hint = f"the log of {self.peer} has the reason and a hint"
             self._log.error("link refused by the peer", code=code, status=error.status, hint=hint)
-        self._refused = code
-        self._note_failure(code)
-        self._context.refused(self.peer, code)
+        self._rejection_code = code
+        self._on_dial_failed(code)
+        self._context.on_rejected(self.peer, code)
 
-    def _note_failure(self, why: str, *, absent: bool = False) -> None:
-        self.trace.connection_refused(why, self._context.clock.now_ns())
+    def _on_dial_failed(self, reason: str, *, absent: bool = False) -> None:
+        self.trace.connection_refused(reason, self._context.clock.now_ns())
         if self.session is None:
-            if why != self.why_down:
-                self._log.warning("no link", why=why)
-            self.why_down, self.absent = why, absent
+            if reason != self.down_reason:
+                self._log.warning("no link", why=reason)
+            self.down_reason, self.absent = reason, absent
             if absent:
                 self._on_absent(self.peer)
 
     # ---- established connection ----
 
-    async def _write(self, session: Session) -> None:
+    async def _write(self, session: LinkSession) -> None:
         """Write queued items as frames. Items queued in one event loop iteration share a frame."""
         loop, clock, outbox = asyncio.get_running_loop(), self._context.clock, self.outbox
         try:
             while self.session is session:
                 if not outbox:
-                    self._writer_wakes = waiter = loop.create_future()
+                    self._writer_wakeup = waiter = loop.create_future()
                     await waiter
                     continue
                 session.writing_since_ns = now_ns = clock.now_ns()
@@ -319,9 +319,9 @@ class PeerLink:
                 await session.channel.send_bytes(frame)
                 session.writing_since_ns = 0
         except ConnectionError as error:
-            self._lost(session, error.reason if isinstance(error, ChannelClosed) else str(error))
+            self._on_session_lost(session, error.reason if isinstance(error, ChannelClosed) else str(error))
 
-    def _next_frame(self, session: Session, now_ns: int) -> bytes:
+    def _next_frame(self, session: LinkSession, now_ns: int) -> bytes:
         """Build a frame from the queues, control items first. Include a ping if one is almost due."""
         outbox, trace = self.outbox, self.trace
         if self._ping_due_ns - now_ns <= self._context.ping_ns // 4:
@@ -349,32 +349,32 @@ class PeerLink:
         lc, hlc = self._context.tracer.clocks()
         return encode_frame(lc, hlc, items)
 
-    async def _watch(self, session: Session) -> None:
+    async def _watch(self, session: LinkSession) -> None:
         """Wait for the connection to close. The peer never sends data on it."""
         try:
             await session.channel.receive()
-            why = "protocol-violation"
+            reason = "protocol-violation"
         except ProtocolViolation:
-            why = "protocol-violation"
+            reason = "protocol-violation"
         except ChannelClosed as error:
-            why = _words(error)
-        self._lost(session, why)
+            reason = _close_reason(error)
+        self._on_session_lost(session, reason)
 
-    def _lost(self, session: Session, why: str) -> None:
+    def _on_session_lost(self, session: LinkSession, reason: str) -> None:
         if self.session is not session:
             return
         self.session = None
-        self.why_down = why
+        self.down_reason = reason
         self._failures = 0
         self._retire(session)
-        for message in self.outbox.clear_link_bound():
+        for message in self.outbox.clear_on_disconnect():
             self.trace.drop(message, "reset")
-        self.trace.connection("closed" if why == "closed" else "reset", why)
-        self._log.warning("link down", why=why)
-        self._on_lost(self.peer, why)
-        self._changed.ring()
+        self.trace.connection("closed" if reason == "closed" else "reset", reason)
+        self._log.warning("link down", why=reason)
+        self._on_lost(self.peer, reason)
+        self._changed.set()
 
-    def _retire(self, session: Session) -> None:
+    def _retire(self, session: LinkSession) -> None:
         current = asyncio.current_task()
         for task in session.tasks:
             if task is not current:
@@ -387,15 +387,15 @@ class PeerLink:
         self._group.create_task(channel.hang_up())
 
     def _wake_writer(self) -> None:
-        waiter = self._writer_wakes
+        waiter = self._writer_wakeup
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
 
-def _words(ended: ChannelClosed) -> str:
+def _close_reason(error: ChannelClosed) -> str:
     """Describe why a channel closed; "closed" for a normal or unexplained closure."""
-    if ended.code in (NORMAL, GOING_AWAY):
+    if error.code in (NORMAL, GOING_AWAY):
         return "closed"
-    if ended.code == BROKEN:
-        return ended.reason or "closed"
-    return f"closed by the peer ({ended.reason or ended.code})"
+    if error.code == BROKEN:
+        return error.reason or "closed"
+    return f"closed by the peer ({error.reason or error.code})"

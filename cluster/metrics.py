@@ -26,10 +26,10 @@ def family(
     name: str, help_text: str, samples: Iterable[Sample], *, labels: Sequence[str] = (), counts: bool = False
 ) -> Metric:
     """Build a gauge for `Metrics.read_many`, or a counter if `counts` is set."""
-    made = (CounterMetricFamily if counts else GaugeMetricFamily)(f"skerry_{name}", help_text, labels=labels)
+    metric = (CounterMetricFamily if counts else GaugeMetricFamily)(f"skerry_{name}", help_text, labels=labels)
     for label_values, value in samples:
-        made.add_metric(list(label_values), value)
-    return made
+        metric.add_metric(list(label_values), value)
+    return metric
 
 
 class Durations:
@@ -58,7 +58,7 @@ class Durations:
         yield family(f"{name}_max_seconds", f"{help_text}: recent maximum", [((), longest_s)])
 
 
-class _Reader(Collector):
+class _CallbackCollector(Collector):
     """A collector that calls a function on every scrape."""
 
     def __init__(self, read: Callable[[], Iterable[Metric]]) -> None:
@@ -105,7 +105,7 @@ class Metrics:
 
     def read_many(self, read: Callable[[], Iterable[Metric]]) -> None:
         """Register a function that computes several metrics on each scrape; see `family`."""
-        self.registry.register(_Reader(read))
+        self.registry.register(_CallbackCollector(read))
 
     def render(self) -> bytes:
         """Render all metrics in the Prometheus text format, version 0.0.4."""

@@ -31,9 +31,9 @@ class DialFailed(ConnectionError):
         connection_refused: The host is up, but no process listens on the port (ECONNREFUSED).
     """
 
-    def __init__(self, why: str, *, nobody_listens: bool = False) -> None:
-        super().__init__(why)
-        self.nobody_listens = nobody_listens
+    def __init__(self, reason: str, *, connection_refused: bool = False) -> None:
+        super().__init__(reason)
+        self.connection_refused = connection_refused
 
 
 class DialRefused(ConnectionError):
@@ -86,7 +86,7 @@ class Channel(Protocol):
         ...
 
 
-class Answer(Struct, frozen=True):
+class Response(Struct, frozen=True):
     """A complete HTTP response; `media` is its Content-Type."""
 
     status: int
@@ -95,7 +95,7 @@ class Answer(Struct, frozen=True):
     headers: Mapping[str, str] = {}
 
 
-class Outflow(Protocol):
+class BodyWriter(Protocol):
     """The body of a streamed response."""
 
     async def write(self, data: bytes) -> None:
@@ -134,7 +134,7 @@ class Request(Protocol):
         """Return a header, or "" if it is absent."""
         ...
 
-    def arrived(self) -> bytes | None:
+    def buffered_body(self) -> bytes | None:
         """Return the whole body if it has already arrived. Otherwise return None: read it from `body`."""
         ...
 
@@ -142,7 +142,7 @@ class Request(Protocol):
         """Yield the body in chunks as it arrives."""
         ...
 
-    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> Outflow:
+    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> BodyWriter:
         """Start a streamed 200 response; `length` is the size of the body in bytes, if known."""
         ...
 
@@ -154,7 +154,7 @@ class Request(Protocol):
 class Application(Protocol):
     """An HTTP request handler."""
 
-    async def answer(self, request: Request) -> Answer | None:
+    async def respond(self, request: Request) -> Response | None:
         """Handle one request.
 
         Return None after streaming a response with `Request.begin`. Returning a response after `begin` means that the
@@ -163,7 +163,7 @@ class Application(Protocol):
         ...
 
 
-class Knock(Protocol):
+class UpgradeRequest(Protocol):
     """A pending request to open a WebSocket."""
 
     @property
@@ -180,7 +180,7 @@ class Knock(Protocol):
         ...
 
 
-OnKnock = Callable[[Knock], Awaitable[Answer | None]]
+UpgradeHandler = Callable[[UpgradeRequest], Awaitable[Response | None]]
 """Handles one upgrade request: returns a response to reject it, or accepts it and serves the channel until it
 closes.
 """
@@ -206,7 +206,7 @@ class Client(Protocol):
 
     async def call(
         self, address: str, method: str, target: str, *, headers: Mapping[str, str], body: bytes | None = None
-    ) -> Answer:
+    ) -> Response:
         """Send one HTTP request to ``host:port`` and read the whole response.
 
         Args:
@@ -263,7 +263,7 @@ class Network(Protocol):
         address: str,
         *,
         key: str,
-        sockets: Mapping[str, OnKnock] | None = None,
+        sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
     ) -> Listening:

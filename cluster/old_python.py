@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any
 
 
-def mend_timeouts() -> None:
+def patch_asyncio_timeout() -> None:
     """Patch `asyncio.timeout` to ignore cancellations from before it was entered, as 3.11.3 does."""
     if sys.version_info >= (3, 11, 3):
         return
@@ -19,12 +19,12 @@ def mend_timeouts() -> None:
 
     enter, leave = timeouts.Timeout.__aenter__, timeouts.Timeout.__aexit__
 
-    async def entered(self: Any) -> Any:
+    async def patched_enter(self: Any) -> Any:
         await enter(self)
         self._cancelled_before = self._task.cancelling()
         return self
 
-    async def left(
+    async def patched_exit(
         self: Any, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         expires = self.expired()
@@ -32,4 +32,4 @@ def mend_timeouts() -> None:
         if expires and kind is CancelledError and self._task.cancelling() <= self._cancelled_before:
             raise TimeoutError
 
-    timeouts.Timeout.__aenter__, timeouts.Timeout.__aexit__ = entered, left  # type: ignore[method-assign, assignment]
+    timeouts.Timeout.__aenter__, timeouts.Timeout.__aexit__ = patched_enter, patched_exit  # type: ignore[method-assign, assignment]

@@ -84,7 +84,7 @@ class Outbox:
                 return True
         return False
 
-    def clear_link_bound(self) -> list[Message]:
+    def clear_on_disconnect(self) -> list[Message]:
         """Discard control items and Raft messages after a disconnect, and return the Raft messages."""
         dropped = [message for message, _ in self.consensus]
         self.control.clear()

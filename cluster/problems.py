@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.errors import PeerError
-from cluster.network import Answer
+from cluster.network import Response
 from raft.errors import SkerryError
 
 PROBLEM_TYPE = "application/problem+json"
@@ -75,7 +75,7 @@ def problem_of(error: SkerryError, leader: str | None, statuses: Mapping[str, in
     if isinstance(error, PeerError):
         code, retryable, outcome = error.peer_code, error.peer_retryable, error.peer_outcome
     details = {name: value for name, value in error.details.items() if name != "leader"}
-    known = error.details.get("leader")
+    reported_leader = error.details.get("leader")
     return Problem(
         type=f"urn:skerry:problem:{code}",
         title=code.replace("-", " "),
@@ -85,11 +85,11 @@ def problem_of(error: SkerryError, leader: str | None, statuses: Mapping[str, in
         hint=error.hint,
         retryable=retryable,
         outcome=outcome,
-        leader=known if isinstance(known, str) else leader,
+        leader=reported_leader if isinstance(reported_leader, str) else leader,
         details=details,
     )
 
 
-def problem_answer(problem: Problem, headers: Mapping[str, str] | None = None) -> Answer:
+def problem_response(problem: Problem, headers: Mapping[str, str] | None = None) -> Response:
     """Encode a problem document as an HTTP response."""
-    return Answer(problem.status, msgspec.json.encode(problem, enc_hook=str), PROBLEM_TYPE, headers or {})
+    return Response(problem.status, msgspec.json.encode(problem, enc_hook=str), PROBLEM_TYPE, headers or {})

@@ -9,27 +9,27 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from zlib import crc32
 
-PARTS = ("raft", "cluster", "scheduler", "agents")
+PACKAGES = ("raft", "cluster", "scheduler", "agents")
 """The packages that replicas and agents run."""
 
 
 @cache
-def program() -> str:
+def build_version() -> str:
     """Return ``VERSION+CHECKSUM``, where the checksum is the CRC-32 of the source files. The first call takes 10 ms."""
     root = next(parent for parent in Path(__file__).resolve().parents if parent.name == "cluster").parent
-    total = 0
-    for file in sorted(file for part in PARTS for file in _sources(str(root / part))):
+    checksum = 0
+    for file in sorted(file for package in PACKAGES for file in _sources(str(root / package))):
         with open(file, "rb", buffering=0) as source:
-            total = crc32(source.read(), total)
+            checksum = crc32(source.read(), checksum)
     try:
-        known = version("skerry")
+        release = version("skerry")
     except PackageNotFoundError:  # running from a source tree
-        known = "0"
-    return f"{known}+{total:08x}"
+        release = "0"
+    return f"{release}+{checksum:08x}"
 
 
-def _sources(folder: str) -> Iterator[str]:
-    with os.scandir(folder) as entries:
+def _sources(directory: str) -> Iterator[str]:
+    with os.scandir(directory) as entries:
         for entry in entries:
             if entry.name.endswith(".py"):
                 yield entry.path

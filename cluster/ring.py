@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 SPACE: Final = 1 << 32
 VIRTUAL_NODES: Final = 1024
 """Points per owner. Shares then deviate from the mean by about 1/√1024 = 3 %."""
-_POINTS_A_HASH: Final = 16
+_POINTS_PER_HASH: Final = 16
 
 Int64s = NDArray[np.int64]
 
@@ -36,8 +36,8 @@ def position(key: str) -> int:
 def points_of(owner: str, count: int = VIRTUAL_NODES) -> list[int]:
     """Return the ring positions of an owner's virtual nodes. The first n do not depend on `count`."""
     points: list[int] = []
-    for block in range(-(-count // _POINTS_A_HASH)):
-        digest = blake2b(f"{owner}\0{block}".encode(), digest_size=4 * _POINTS_A_HASH, person=b"skerry-ring").digest()
+    for block in range(-(-count // _POINTS_PER_HASH)):
+        digest = blake2b(f"{owner}\0{block}".encode(), digest_size=4 * _POINTS_PER_HASH, person=b"skerry-ring").digest()
         points.extend(int.from_bytes(digest[at : at + 4], "big") for at in range(0, len(digest), 4))
     return points[:count]
 
@@ -57,9 +57,9 @@ class Ring:
             (point, number) for number, owner in enumerate(self.owners) for point in points_of(owner, virtual_nodes)
         )
         self._points = [point for point, _ in pairs]
-        self._numbers = [number for _, number in pairs]
+        self._owner_indexes = [number for _, number in pairs]
         self.points: Int64s = np.array(self._points, dtype=np.int64)
-        self._holder: Int64s = np.array(self._numbers, dtype=np.int64)
+        self._owner_index_array: Int64s = np.array(self._owner_indexes, dtype=np.int64)
 
     def owner(self, key: str) -> str | None:
         """Return the owner of `key`, or None if the ring is empty."""
@@ -70,19 +70,22 @@ class Ring:
         if not self._points:
             return None
         at = bisect_left(self._points, place)
-        return self.owners[self._numbers[at if at < len(self._points) else 0]]
+        return self.owners[self._owner_indexes[at if at < len(self._points) else 0]]
 
-    def numbers_at(self, places: Int64s) -> Int64s:
+    def owner_indexes_at(self, places: Int64s) -> Int64s:
         """Return the index in `owners` of each position's owner; all -1 if the ring is empty."""
         if not len(self.points):
             return np.full(len(places), -1, dtype=np.int64)
         at = np.searchsorted(self.points, places, side="left")
-        return self._holder[at % len(self.points)]
+        return self._owner_index_array[at % len(self.points)]
 
     def shares(self) -> dict[str, float]:
         """Return each owner's fraction of the ring."""
-        arcs = np.diff(self.points, prepend=self.points[-1:] - SPACE)
-        return {owner: float(arcs[self._holder == number].sum()) / SPACE for number, owner in enumerate(self.owners)}
+        lengths = np.diff(self.points, prepend=self.points[-1:] - SPACE)
+        return {
+            owner: float(lengths[self._owner_index_array == number].sum()) / SPACE
+            for number, owner in enumerate(self.owners)
+        }
 
 
 def positions(keys: Iterable[str]) -> Int64s:

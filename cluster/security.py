@@ -33,9 +33,9 @@ class TokenSource(Protocol):
         ...
 
 
-def new_token(dice: TokenSource) -> str:
+def new_token(rng: TokenSource) -> str:
     """Generate a token of 48 hex digits."""
-    return dice.token(_TOKEN_BYTES).hex()
+    return rng.token(_TOKEN_BYTES).hex()
 
 
 def tokens_equal(given: str, expected: str) -> bool:
@@ -52,7 +52,7 @@ def bearer(authorization: str) -> str | None:
     return token
 
 
-class Authority:
+class Authorizer:
     """Maps API tokens to scopes and authorizes requests.
 
     A cluster currently has a single token, with scope OPERATE.

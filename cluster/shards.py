@@ -20,7 +20,7 @@ Change = tuple[tuple[str, ...], tuple[str, ...]]
 """Owner sets (before, after)."""
 
 
-class Assigned(Struct, frozen=True, array_like=True):
+class ShardAssignment(Struct, frozen=True, array_like=True):
     """The shard owners from `epoch` on; `time_ms` is the leader's Unix time, used only for rate limiting."""
 
     epoch: int
@@ -34,7 +34,7 @@ def ring_of(owners: tuple[str, ...]) -> Ring:
     return Ring(owners)
 
 
-def next_owners(history: Sequence[Assigned], live: Sequence[str], now_ms: int) -> tuple[str, ...] | None:
+def next_owners(history: Sequence[ShardAssignment], live: Sequence[str], now_ms: int) -> tuple[str, ...] | None:
     """Return the owner set to propose now, or None to keep the current one.
 
     Args:
@@ -43,16 +43,16 @@ def next_owners(history: Sequence[Assigned], live: Sequence[str], now_ms: int) -
         now_ms: Unix time in milliseconds.
     """
     wanted = tuple(sorted(dict.fromkeys(live)))
-    present = history[-1].owners if history else ()
-    if not wanted or wanted == present:
+    current = history[-1].owners if history else ()
+    if not wanted or wanted == current:
         return None
     for before, after in recent_changes(history, now_ms):
-        if arcs_in_both((before, after), (present, wanted)):
+        if changes_overlap((before, after), (current, wanted)):
             return None
     return wanted
 
 
-def recent_changes(history: Sequence[Assigned], now_ms: int) -> list[Change]:
+def recent_changes(history: Sequence[ShardAssignment], now_ms: int) -> list[Change]:
     """Return the changes of the last `MOVE_PAUSE_MS`, not counting the first assignment.
 
     A clock that was set back by more than the pause counts as elapsed time, so clock skew cannot block moves for long.
@@ -65,23 +65,23 @@ def recent_changes(history: Sequence[Assigned], now_ms: int) -> list[Change]:
 
 
 @lru_cache
-def arcs_in_both(first: Change, second: Change) -> bool:
+def changes_overlap(first: Change, second: Change) -> bool:
     """Return whether any shard moves in both changes. Cached, because a delayed change is checked repeatedly."""
-    ends = _ends([*first, *second])
+    ends = _boundaries([*first, *second])
     return bool((_moves(*first, ends) & _moves(*second, ends)).any())
 
 
 @lru_cache
 def moved_share(before: tuple[str, ...], after: tuple[str, ...]) -> float:
     """Return the fraction of the ring that changes owner."""
-    ends = _ends([before, after])
+    ends = _boundaries([before, after])
     if not len(ends):
         return 0.0
-    arcs = np.diff(ends, prepend=ends[-1:] - SPACE)
-    return float(arcs[_moves(before, after, ends)].sum()) / SPACE
+    lengths = np.diff(ends, prepend=ends[-1:] - SPACE)
+    return float(lengths[_moves(before, after, ends)].sum()) / SPACE
 
 
-def _ends(owner_sets: Sequence[tuple[str, ...]]) -> Int64s:
+def _boundaries(owner_sets: Sequence[tuple[str, ...]]) -> Int64s:
     """Return the sorted union of the points of all the given rings."""
     return np.unique(np.concatenate([ring_of(owners).points for owners in owner_sets]))
 
@@ -89,13 +89,13 @@ def _ends(owner_sets: Sequence[tuple[str, ...]]) -> Int64s:
 def _moves(before: tuple[str, ...], after: tuple[str, ...], ends: Int64s) -> NDArray[np.bool_]:
     """Return, for each shard (identified by its end point), whether its owner changes."""
     names = sorted(dict.fromkeys((*before, *after)))
-    old, new = (_owner_numbers(owners, names, ends) for owners in (before, after))
+    old, new = (_owner_indexes(owners, names, ends) for owners in (before, after))
     return np.not_equal(old, new)
 
 
-def _owner_numbers(owners: tuple[str, ...], names: list[str], ends: Int64s) -> Int64s:
+def _owner_indexes(owners: tuple[str, ...], names: list[str], ends: Int64s) -> Int64s:
     ring = ring_of(owners)
-    found = ring.numbers_at(ends)
+    found = ring.owner_indexes_at(ends)
     if not ring.owners:
         return found
     return np.array([names.index(owner) for owner in ring.owners], dtype=np.int64)[found]

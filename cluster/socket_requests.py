@@ -4,12 +4,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 
 from aiohttp import HttpVersion11, web
 
-from cluster.network import Answer
+from cluster.network import Response
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class SocketOutflow:
+class SocketBodyWriter:
     """A streamed response body; implements `BodyWriter`."""
 
     def __init__(self, response: web.StreamResponse) -> None:
@@ -47,7 +47,7 @@ class SocketRequest:
         """Return a request header, or "" if it is absent."""
         return self._request.headers.get(name, "")
 
-    def arrived(self) -> bytes | None:
+    def buffered_body(self) -> bytes | None:
         """Return the whole body if it has already arrived, otherwise None."""
         content = self._request.content
         return content.read_nowait() if content.is_eof() else None
@@ -59,16 +59,16 @@ class SocketRequest:
             if request.transport is None or request.transport.is_closing():
                 raise ConnectionResetError("the client disconnected")
             request.transport.write(_CONTINUE)
-        async for piece in request.content.iter_any():
-            yield piece
+        async for chunk in request.content.iter_any():
+            yield chunk
 
-    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> SocketOutflow:
+    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> SocketBodyWriter:
         """Start a streamed 200 response."""
         response = web.StreamResponse(headers={"Content-Type": media, **headers})
         response.content_length = length
         await response.prepare(self._request)
         self.response = response
-        return SocketOutflow(self.response)
+        return SocketBodyWriter(self.response)
 
     def abort(self) -> None:
         """Abort the connection."""
@@ -76,7 +76,7 @@ class SocketRequest:
             self._request.transport.abort()
 
 
-def web_response(answer: Answer) -> web.Response:
+def web_response(response: Response) -> web.Response:
     """Convert a complete response to aiohttp's type."""
-    media = {"Content-Type": answer.media} if answer.body else {}
-    return web.Response(status=answer.status, body=answer.body, headers={**media, **answer.headers})
+    media = {"Content-Type": response.media} if response.body else {}
+    return web.Response(status=response.status, body=response.body, headers={**media, **response.headers})

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from cluster.errors import BadRequest, ConfigError, ListenFailed, PortInUse
 from cluster.network import ListenLimits
-from cluster.problems import problem_answer, problem_of
+from cluster.problems import problem_response, problem_of
 from cluster.socket_requests import web_response
 
 SWEEP_S = 0.5
@@ -64,9 +64,9 @@ class Connection(web.RequestHandler):
         response = super().handle_error(request, status, exc, message)
         if status != HTTPStatus.BAD_REQUEST or not message:
             return response
-        why = message.partition("\n")[0].partition(". ")[0].rstrip(":.")
-        error = BadRequest(f"malformed request: {why}", hint="send a valid HTTP/1.1 request (RFC 9112)")
-        response = web_response(problem_answer(problem_of(error, None)))
+        reason = message.partition("\n")[0].partition(". ")[0].rstrip(":.")
+        error = BadRequest(f"malformed request: {reason}", hint="send a valid HTTP/1.1 request (RFC 9112)")
+        response = web_response(problem_response(problem_of(error, None)))
         response.force_close()
         return response
 
@@ -77,7 +77,7 @@ class Connection(web.RequestHandler):
             self.transport.abort()
 
 
-class _Refuser(asyncio.Protocol):
+class _RejectingProtocol(asyncio.Protocol):
     """Aborts a connection that exceeds the connection limit."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -129,12 +129,12 @@ class Listener:
         return len(self._web.connections)
 
     def _protocol(self) -> asyncio.Protocol:
-        if len(self._web.connections) >= self._limits.connections_max and not self._make_room():
+        if len(self._web.connections) >= self._limits.connections_max and not self._evict_idle():
             self.refused += 1
-            return _Refuser()
+            return _RejectingProtocol()
         return Connection(self._web, self._limits)
 
-    def _make_room(self) -> bool:
+    def _evict_idle(self) -> bool:
         """Abort the oldest idle connection, if there is one.
 
         Opening a connection needs no token, so anyone could otherwise fill the port with idle connections.
@@ -172,8 +172,8 @@ class Listener:
                     continue
                 if connection.idle_since is None:
                     connection.idle_since = now
-                patience = limits.idle_timeout_s if connection.served else limits.header_timeout_s
-                if now - connection.idle_since > patience:
+                timeout_s = limits.idle_timeout_s if connection.served else limits.header_timeout_s
+                if now - connection.idle_since > timeout_s:
                     connection.cut()
 
 

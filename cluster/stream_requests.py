@@ -4,12 +4,12 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from urllib.parse import parse_qsl
 
 from cluster.errors import BadRequest
-from cluster.network import Application, Outflow, Request
-from cluster.stream_wire import Asked
+from cluster.network import Application, BodyWriter, Request
+from cluster.stream_wire import StreamRequest
 from cluster.streams import Serve, Stream
 
 
-class WholeRequest:
+class BufferedRequest:
     """The connection-independent part of `Request`, for a request that is fully in memory.
 
     The keys of `headers` must be in lower case.
@@ -35,7 +35,7 @@ class WholeRequest:
         """Return a header, or "" if it is absent."""
         return self._headers.get(name.lower(), "")
 
-    def arrived(self) -> bytes | None:
+    def buffered_body(self) -> bytes | None:
         """Return the body."""
         return self._body
 
@@ -44,14 +44,14 @@ class WholeRequest:
         yield self._body
 
 
-class AskedRequest(WholeRequest):
+class StreamRequestAdapter(BufferedRequest):
     """Adapts a `StreamRequest` to `Request`."""
 
-    def __init__(self, asked: Asked, authorization: str) -> None:
+    def __init__(self, stream_request: StreamRequest, authorization: str) -> None:
         headers = {"authorization": authorization, "content-type": "application/json"}
-        super().__init__(asked.method, asked.target, headers, asked.body)
+        super().__init__(stream_request.method, stream_request.target, headers, stream_request.body)
 
-    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> Outflow:
+    async def begin(self, *, media: str, headers: Mapping[str, str], length: int | None = None) -> BodyWriter:
         """Raise BadRequest: an endless response would hold its credit forever."""
         raise BadRequest(f"{self.path[:200]} has a streamed response", hint="request it over plain HTTP")
 
@@ -59,19 +59,19 @@ class AskedRequest(WholeRequest):
         """Do nothing, since no response has been started."""
 
 
-def serving(api: Application) -> Serve:
+def stream_handler(api: Application) -> Serve:
     """Return a stream handler that passes each request to `api`."""
 
-    async def carry_out(stream: Stream, call_id: int, request: Request) -> None:
+    async def handle(stream: Stream, call_id: int, request: Request) -> None:
         try:
-            answer = await api.answer(request)
+            response = await api.respond(request)
         except ConnectionError:  # drop the connection, as for a plain HTTP request
             stream.cut()
             return
-        assert answer is not None, "`begin` raises, so the response is never streamed"
-        stream.answer(call_id, answer.status, answer.body)
+        assert response is not None, "`begin` raises, so the response is never streamed"
+        stream.respond(call_id, response.status, response.body)
 
-    def serve(stream: Stream, asked: Asked) -> None:
-        stream.start(carry_out(stream, asked.id, AskedRequest(asked, stream.authorization)))
+    def serve(stream: Stream, stream_request: StreamRequest) -> None:
+        stream.start(handle(stream, stream_request.id, StreamRequestAdapter(stream_request, stream.authorization)))
 
     return serve

@@ -18,7 +18,7 @@ STREAM_PATH = "/v1/stream"
 PROTOCOL_VERSION = 1
 FRAME_BYTES = 1 << 20
 """No more items are added to a frame once it reaches this size."""
-CALL_BYTES = 32
+REQUEST_OVERHEAD_BYTES = 32
 """The maximum encoding overhead of a request, excluding its target and body."""
 
 
@@ -32,7 +32,7 @@ class Welcome(Struct, frozen=True, array_like=True):
     body_bytes_max: int
 
 
-class Asked(Struct, frozen=True, array_like=True, gc=False):
+class StreamRequest(Struct, frozen=True, array_like=True, gc=False):
     """An HTTP request without headers; `body` may be empty."""
 
     id: Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -41,7 +41,7 @@ class Asked(Struct, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
-class Answered(Struct, frozen=True, array_like=True, gc=False):
+class StreamResponse(Struct, frozen=True, array_like=True, gc=False):
     """The response to request `id`. For a status of 400 or above, the body is a problem document."""
 
     id: int
@@ -49,41 +49,41 @@ class Answered(Struct, frozen=True, array_like=True, gc=False):
     body: bytes
 
 
-class Answers(Struct, frozen=True, array_like=True, gc=False):
+class ResponseFrame(Struct, frozen=True, array_like=True, gc=False):
     """A frame of responses, with the current leader ("" if unknown)."""
 
     leader: str
-    answers: list[Answered]
+    responses: list[StreamResponse]
 
 
 _encoder = msgspec.msgpack.Encoder()
-_calls_decoder = msgspec.msgpack.Decoder(list[Asked])
-_answers_decoder = msgspec.msgpack.Decoder(Answers)
+_requests_decoder = msgspec.msgpack.Decoder(list[StreamRequest])
+_responses_decoder = msgspec.msgpack.Decoder(ResponseFrame)
 _welcome_decoder = msgspec.msgpack.Decoder(Welcome)
 
 
-def encode_calls(calls: list[tuple[int, str, str, bytes]]) -> bytes:
+def encode_requests(requests: list[tuple[int, str, str, bytes]]) -> bytes:
     """Encode a frame of (id, method, target, body) requests."""
-    return _encoder.encode(calls)
+    return _encoder.encode(requests)
 
 
-def decode_calls(data: bytes) -> list[Asked]:
+def decode_requests(data: bytes) -> list[StreamRequest]:
     """Decode a frame of requests; raises ProtocolViolation."""
     try:
-        return _calls_decoder.decode(data)
+        return _requests_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation(f"malformed request frame of {len(data)} bytes: {error}") from None
 
 
-def encode_answers(leader: str, answers: list[tuple[int, int, bytes]]) -> bytes:
+def encode_responses(leader: str, responses: list[tuple[int, int, bytes]]) -> bytes:
     """Encode a frame of (id, status, body) responses."""
-    return _encoder.encode((leader, answers))
+    return _encoder.encode((leader, responses))
 
 
-def decode_answers(data: bytes) -> Answers:
+def decode_responses(data: bytes) -> ResponseFrame:
     """Decode a frame of responses; raises ProtocolViolation."""
     try:
-        return _answers_decoder.decode(data)
+        return _responses_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation(f"malformed response frame of {len(data)} bytes: {error}") from None
 

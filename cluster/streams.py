@@ -13,19 +13,19 @@ from typing import Any
 import structlog
 from msgspec import Struct
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.errors import BadRequest, TooManyRequests
-from cluster.network import Answer, Channel, Knock, NotAnUpgrade, OnKnock
-from cluster.problems import STATUSES, problem_answer, problem_of
-from cluster.security import Authority, Scope
+from cluster.network import Response, Channel, UpgradeRequest, NotAnUpgrade, UpgradeHandler
+from cluster.problems import STATUSES, problem_response, problem_of
+from cluster.security import Authorizer, Scope
 from cluster.stream_wire import (
     FRAME_BYTES,
     PROTOCOL_VERSION,
     STREAM_PATH,
-    Asked,
+    StreamRequest,
     Welcome,
-    decode_calls,
-    encode_answers,
+    decode_requests,
+    encode_responses,
     encode_welcome,
 )
 from raft.errors import ProtocolViolation, SkerryError
@@ -66,19 +66,19 @@ class Stream:
         self._limits = limits
         self._serve = serve
         self._leader = leader
-        self._told = leader() or ""
-        self._bell = Bell()
-        self._answers: list[tuple[int, int, bytes]] = []
-        self._answers_bytes = 0
-        self._calls = 0
+        self._announced_leader = leader() or ""
+        self._wakeup = Wakeup()
+        self._responses: list[tuple[int, int, bytes]] = []
+        self._responses_bytes = 0
+        self._in_flight = 0
         self._tasks: dict[asyncio.Task[None], None] = {}
 
-    def answer(self, call_id: int, status: int, body: bytes) -> None:
+    def respond(self, call_id: int, status: int, body: bytes) -> None:
         """Queue the response to a request. It is discarded if the client has disconnected."""
-        self._answers.append((call_id, status, body))
-        self._answers_bytes += len(body)
-        if len(self._answers) == 1:
-            self._bell.ring()
+        self._responses.append((call_id, status, body))
+        self._responses_bytes += len(body)
+        if len(self._responses) == 1:
+            self._wakeup.set()
 
     def start(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a task that is cancelled when the client disconnects."""
@@ -88,7 +88,7 @@ class Stream:
 
     def leader_changed(self) -> None:
         """Notify the client of the new leader."""
-        self._bell.ring()
+        self._wakeup.set()
 
     def cut(self) -> None:
         """Abort the connection."""
@@ -108,16 +108,16 @@ class Stream:
         clock, channel, serve = asyncio.get_running_loop().time, self._channel, self._serve
         call_s, paid_until = 1 / self._limits.calls_per_s_max, 0.0
         while True:
-            calls = decode_calls(await channel.receive())
-            self._calls += len(calls)
-            if not calls or self._calls > self._limits.calls_max:
+            calls = decode_requests(await channel.receive())
+            self._in_flight += len(calls)
+            if not calls or self._in_flight > self._limits.calls_max:
                 raise ProtocolViolation(
-                    f"{self._calls} requests in flight, but at most {self._limits.calls_max} are allowed"
+                    f"{self._in_flight} requests in flight, but at most {self._limits.calls_max} are allowed"
                     if calls
                     else "empty request frame"
                 )
-            for asked in calls:
-                serve(self, asked)
+            for request in calls:
+                serve(self, request)
             now = clock()
             paid_until = max(paid_until, now) + len(calls) * call_s
             if paid_until > now + BURST_S:
@@ -126,10 +126,10 @@ class Stream:
     async def _send(self) -> None:
         """Send queued responses. Close the stream if the client is idle or stops reading."""
         try:
-            while await self._bell.wait(self._limits.idle_s) or self._calls:
-                while self._answers or self._told != (self._leader() or ""):
-                    self._told = self._leader() or ""
-                    frame = encode_answers(self._told, self._take())
+            while await self._wakeup.wait(self._limits.idle_s) or self._in_flight:
+                while self._responses or self._announced_leader != (self._leader() or ""):
+                    self._announced_leader = self._leader() or ""
+                    frame = encode_responses(self._announced_leader, self._next_batch())
                     if not self._channel.try_send(frame):
                         async with asyncio.timeout(self._limits.write_s):
                             await self._channel.send_bytes(frame)
@@ -138,27 +138,27 @@ class Stream:
         else:
             await self._channel.close("idle")
 
-    def _take(self) -> list[tuple[int, int, bytes]]:
+    def _next_batch(self) -> list[tuple[int, int, bytes]]:
         """Remove the responses for the next frame from the queue, and return their credits."""
-        taken, self._answers = self._answers, []
-        if self._answers_bytes > FRAME_BYTES:
+        taken, self._responses = self._responses, []
+        if self._responses_bytes > FRAME_BYTES:
             end, size = 0, 0
             while end < len(taken) and size <= FRAME_BYTES:
                 size += len(taken[end][2])
                 end += 1
-            taken, self._answers = taken[:end], taken[end:]
-            self._answers_bytes -= size
+            taken, self._responses = taken[:end], taken[end:]
+            self._responses_bytes -= size
         else:
-            self._answers_bytes = 0
-        self._calls -= len(taken)
+            self._responses_bytes = 0
+        self._in_flight -= len(taken)
         return taken
 
 
-Serve = Callable[[Stream, Asked], None]
+Serve = Callable[[Stream, StreamRequest], None]
 """Accepts a request without blocking, and arranges for `Stream.respond` to be called once for it."""
 
 
-class Streams:
+class StreamServer:
     """Accepts client streams at ``/v1/stream``.
 
     Args:
@@ -173,7 +173,7 @@ class Streams:
         *,
         node: str,
         serve: Serve,
-        authority: Authority,
+        authority: Authorizer,
         leader: Callable[[], str | None],
         limits: StreamLimits | None = None,
         statuses: Mapping[str, int] = STATUSES,
@@ -187,7 +187,7 @@ class Streams:
         self._open: dict[Stream, None] = {}
         self._log = structlog.get_logger("streams")
 
-    def sockets(self) -> dict[str, OnKnock]:
+    def sockets(self) -> dict[str, UpgradeHandler]:
         """Return the upgrade handlers by path."""
         return {STREAM_PATH: self.handle}
 
@@ -201,22 +201,22 @@ class Streams:
         for stream in list(self._open):
             stream.cut()
 
-    async def handle(self, knock: Knock) -> Answer | None:
+    async def handle(self, upgrade: UpgradeRequest) -> Response | None:
         """Authenticate an upgrade request, then serve the stream until it closes."""
-        limits, authorization = self._limits, knock.header("Authorization")
+        limits, authorization = self._limits, upgrade.header("Authorization")
         try:
             self._authority.check(authorization, Scope.READ)
             if len(self._open) >= limits.streams_max:
                 raise TooManyRequests("too many open streams", hint="close some, or use another replica")
-            channel = await knock.accept(
+            channel = await upgrade.accept(
                 frame_bytes_max=limits.body_bytes_max + FRAME_BYTES + _TARGET_BYTES, close_s=CLOSE_S
             )
         except NotAnUpgrade:
-            return self._refused(BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/client.md"))
+            return self._rejection(BadRequest("a stream begins with a WebSocket upgrade", hint="see docs/client.md"))
         except SkerryError as error:
-            return self._refused(error)
+            return self._rejection(error)
         except ConnectionError:  # the client disconnected
-            return Answer(400)
+            return Response(400)
         stream = Stream(channel, authorization, limits, self._serve, self._leader)
         self._open[stream] = None
         try:
@@ -227,12 +227,12 @@ class Streams:
         except ConnectionError:
             pass
         except ProtocolViolation as error:
-            self._log.warning("stream protocol violation by a client", why=error.message, ip=knock.remote)
+            self._log.warning("stream protocol violation by a client", why=error.message, ip=upgrade.remote)
             await channel.close(error.message)
         finally:
             del self._open[stream]
             await channel.hang_up()
         return None
 
-    def _refused(self, error: SkerryError) -> Answer:
-        return problem_answer(problem_of(error, self._leader(), self._statuses))
+    def _rejection(self, error: SkerryError) -> Response:
+        return problem_response(problem_of(error, self._leader(), self._statuses))

@@ -17,7 +17,7 @@ from cluster.clock import WallClock
 from cluster.security import TokenSource
 
 HEARTBEAT_SAMPLE_DEFAULT = 50
-LEASES_DENSER = 20
+LEASE_SAMPLE_FACTOR = 20
 """Lease renewals are sampled this many times more often than heartbeats, because the checkers depend on them."""
 
 PROCESS_META: dict[str, Any] = {}
@@ -56,12 +56,12 @@ class Sink(Protocol):
 
 def lease_sample(heartbeat_sample: int) -> int:
     """Return N such that one in N lease renewals is traced; 0 for none."""
-    return -(-heartbeat_sample // LEASES_DENSER)
+    return -(-heartbeat_sample // LEASE_SAMPLE_FACTOR)
 
 
-def new_incarnation(dice: TokenSource) -> str:
+def new_incarnation(rng: TokenSource) -> str:
     """Generate an ID of eight hex digits for one run of a process."""
-    return dice.token(_INCARNATION_BYTES).hex()
+    return rng.token(_INCARNATION_BYTES).hex()
 
 
 def hybrid_floor(wall_ns: int) -> int:
@@ -69,7 +69,7 @@ def hybrid_floor(wall_ns: int) -> int:
     return (wall_ns // 1_000_000) << _LOGICAL_BITS
 
 
-def opening(node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> dict[str, Any]:
+def meta_event(node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> dict[str, Any]:
     """Build the meta event that starts a trace. `wall_ns` must precede the first event, so that it sorts first."""
     return {
         "i": 0,
@@ -110,7 +110,7 @@ class Tracer:
         self.heartbeat_sample = heartbeat_sample
         self.enabled = sink is not None
         self._sink = sink
-        self._put = sink.put if sink is not None else _nowhere
+        self._put = sink.put if sink is not None else _discard
         self._wall_ns = clock.wall_ns
         self._prefix = f"{node}/{incarnation}/"
         self._events = 0
@@ -201,6 +201,6 @@ class Tracer:
         return self._hlc
 
 
-def _nowhere(record: Record) -> bool:
+def _discard(record: Record) -> bool:
     """Drop a record; used when tracing is disabled."""
     return True

@@ -10,7 +10,7 @@ import msgspec
 import structlog
 
 from cluster.clock import WallClock
-from cluster.trace import HEARTBEAT_SAMPLE_DEFAULT, PROCESS_META, Record, Tracer, hybrid_floor, opening
+from cluster.trace import HEARTBEAT_SAMPLE_DEFAULT, PROCESS_META, Record, Tracer, hybrid_floor, meta_event
 
 ROLL_BYTES_DEFAULT = 64 << 20
 FILES_MAX = 16
@@ -26,7 +26,7 @@ COMMON_FIELDS = frozenset({"i", "t", "n", "inc", "lc", "hlc", "k"})
 _SECRET_FIELDS = ("token", "authorization", "password", "secret")
 
 
-def _plain(value: Any) -> Any:
+def _stringify(value: Any) -> Any:
     """Encode an unsupported value as its string, so that the event is not lost."""
     return str(value)
 
@@ -37,11 +37,11 @@ class LineEncoder:
     def __init__(self, node: str, incarnation: str) -> None:
         self._node = node
         self._incarnation = incarnation
-        self._encoder = msgspec.json.Encoder(enc_hook=_plain)
+        self._encoder = msgspec.json.Encoder(enc_hook=_stringify)
 
-    def opening(self, wall_ns: int, meta: dict[str, Any]) -> bytes:
+    def meta_line(self, wall_ns: int, meta: dict[str, Any]) -> bytes:
         """Encode the meta event that starts each file."""
-        return self._encoder.encode(opening(self._node, self._incarnation, wall_ns, meta)) + b"\n"
+        return self._encoder.encode(meta_event(self._node, self._incarnation, wall_ns, meta)) + b"\n"
 
     def line(self, record: Record) -> bytes:
         """Encode one event, masking secrets."""
@@ -95,20 +95,20 @@ class TraceWriter:
         self._roll_bytes = roll_bytes
         self._encoder = LineEncoder(node, incarnation)
         self._started_wall_ns = started_wall_ns
-        self._first_line = self._encoder.opening(started_wall_ns, meta)
+        self._first_line = self._encoder.meta_line(started_wall_ns, meta)
         self._buffer: deque[Record] = deque()
         self._dropped = 0
         self._unwritten = 0
         self._fd: int | None = None
         self._file_number = 0
-        self._begins: deque[int] = deque(maxlen=FILES_MAX)  # index of the first event in each retained file
+        self._first_indexes: deque[int] = deque(maxlen=FILES_MAX)  # index of the first event in each retained file
         self._size = 0
         self._failing = False
         self._reported = 0
         self._wake = threading.Event()
         self._written = threading.Condition()
-        self._asked = 0
-        self._done = 0
+        self._flush_requested = 0
+        self._flush_completed = 0
         self._closing = False
         self._thread = threading.Thread(target=self._run, name="trace-writer", daemon=True)
 
@@ -134,10 +134,10 @@ class TraceWriter:
         if not self._thread.is_alive():
             return False
         with self._written:
-            self._asked += 1
-            ticket = self._asked
+            self._flush_requested += 1
+            ticket = self._flush_requested
             self._wake.set()
-            return self._written.wait_for(lambda: self._done >= ticket, timeout_s)
+            return self._written.wait_for(lambda: self._flush_completed >= ticket, timeout_s)
 
     def close(self, timeout_s: float) -> None:
         """Write the buffered records and stop the thread."""
@@ -151,10 +151,10 @@ class TraceWriter:
             self._wake.wait(FLUSH_INTERVAL_S)
             self._wake.clear()
             closing = self._closing  # read before draining, so that nothing buffered before close() is missed
-            asked = self._asked
+            requested = self._flush_requested
             self._drain()
             with self._written:
-                self._done = asked
+                self._flush_completed = requested
                 self._written.notify_all()
             if closing:
                 self._close_file()
@@ -183,7 +183,7 @@ class TraceWriter:
             self._append(data)
         except OSError as error:
             self._unwritten += len(records)
-            self._complain(error)
+            self._warn_once(error)
         else:
             self._failing = False
 
@@ -204,9 +204,9 @@ class TraceWriter:
         self._close_file()
         self._directory.mkdir(parents=True, exist_ok=True)
         line = self._first_line
-        if len(self._begins) == FILES_MAX:
+        if len(self._first_indexes) == FILES_MAX:
             self._path(self._file_number - FILES_MAX).unlink(missing_ok=True)
-            line += self._removal_note(self._begins[1] - 1)
+            line += self._removal_note(self._first_indexes[1] - 1)
         fd = os.open(self._path(self._file_number), os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o640)
         if os.write(fd, line) != len(line):
             os.ftruncate(fd, 0)
@@ -214,7 +214,7 @@ class TraceWriter:
             raise OSError(28, "no space for the first line")
         self._fd, self._size = fd, len(line)
         self._file_number += 1
-        self._begins.append(begin)
+        self._first_indexes.append(begin)
 
     def _path(self, number: int) -> Path:
         return self._directory / f"{self._name}{f'.{number}' if number else ''}.jsonl"
@@ -229,7 +229,7 @@ class TraceWriter:
             os.close(self._fd)
             self._fd = None
 
-    def _complain(self, error: OSError) -> None:
+    def _warn_once(self, error: OSError) -> None:
         if self._failing:
             return
         self._failing = True

@@ -8,20 +8,20 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 import structlog
 from msgspec import Struct
 
-from cluster.bell import Bell
-from cluster.calls import Calls, not_reached
+from cluster.bell import Wakeup
+from cluster.calls import Rpc, not_reached
 from cluster.dialing import LinkContext
-from cluster.framing import LINK_PATH, Answer, Consensus, Failure, Identity, Item, Ping, Pong, Request
-from cluster.inbound import LIVE_NS, Gate, Inbound
+from cluster.framing import LINK_PATH, Response, Consensus, Failure, Identity, Item, Ping, Pong, Request
+from cluster.inbound import LIVE_NS, LinkAcceptor, InboundLink
 from cluster.links import PING_NS_DEFAULT, PeerLink
-from cluster.network import Network, OnKnock
+from cluster.network import Network, UpgradeHandler
 from cluster.trace import Tracer
 from cluster.wire_trace import counter_of
 from raft.messages import Message
-from raft.protocols import Clock, Dice
+from raft.protocols import Clock, Rng
 
 SWEEP_S = 1.0
-STRANGERS_MAX = 16
+NON_MEMBER_LINKS_MAX = 16
 """Cap on the number of links, above which none is opened to a replica that dials us but is not yet a known member."""
 REQUESTS_MAX_DEFAULT = 256
 
@@ -39,7 +39,7 @@ class LinkIdentity(Struct, frozen=True):
     generation: Callable[[], int] = int
     retired: Callable[[], tuple[str, ...]] = tuple
     address: str = ""
-    understands: int = 0
+    command_version: int = 0
 
 
 class PeerStatus(Struct, frozen=True):
@@ -59,7 +59,7 @@ class PeerStatus(Struct, frozen=True):
     dropped_messages: int
 
 
-class Links:
+class PeerTransport:
     """Carries Raft messages and RPCs between replicas; implements `raft.protocols.Transport`.
 
     Each directed pair of replicas has one WebSocket. A replica sends only on links that it dialed, so each direction
@@ -86,15 +86,15 @@ class Links:
         token: str,
         tracer: Tracer,
         clock: Clock,
-        dice: Dice,
+        rng: Rng,
         deliver: Callable[[str, Message, str], None],
         serve: Callable[[str, str, bytes], Awaitable[bytes]],
         network: Network,
-        gone: Callable[[str], None],
+        on_peer_down: Callable[[str], None],
         requests_max: int = REQUESTS_MAX_DEFAULT,
         ping_ns: int = PING_NS_DEFAULT,
-        routine: Collection[str] = (),
-        refused: Callable[[str, str], None] = lambda peer, code: None,
+        sampled_methods: Collection[str] = (),
+        on_rejected: Callable[[str, str], None] = lambda peer, code: None,
     ) -> None:
         assert token, "a link token is required"
         self._identity = identity
@@ -103,33 +103,33 @@ class Links:
         self._clock = clock
         self._network = network
         self._deliver = deliver
-        self._gone = gone
+        self._on_peer_down = on_peer_down
         self._log = structlog.get_logger("links").bind(node=identity.node)
-        self._context = LinkContext(self._who, token, clock, dice, tracer, self._log, ping_ns, refused)
+        self._context = LinkContext(self._current_identity, token, clock, rng, tracer, self._log, ping_ns, on_rejected)
         self._links: dict[str, PeerLink] = {}
-        self._calls = Calls(
-            tracer, serve, self._links.get, clock=clock, requests_max=requests_max, routine=frozenset(routine),
+        self._rpc = Rpc(
+            tracer, serve, self._links.get, clock=clock, requests_max=requests_max, sampled_methods=frozenset(sampled_methods),
             log=self._log,
         )  # fmt: skip
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
-        self._gate = Gate(
-            identity=self._who,
+        self._acceptor = LinkAcceptor(
+            identity=self._current_identity,
             peers=self._addresses,
             token=token,
-            met=self._met,
+            on_hello=self._on_hello,
             clock=clock,
             tracer=tracer,
             on_item=self._received,
-            on_silent=self._look_for,
+            on_silent=self._check_peer_down,
             log=self._log,
         )
-        self._stopping = Bell()
+        self._stopping = Wakeup()
         self._stopped: asyncio.Event = asyncio.Event()
         self._running = False
-        self.know(peers)
+        self.set_peers(peers)
 
-    def know(self, replicas: Mapping[str, str]) -> None:
+    def set_peers(self, replicas: Mapping[str, str]) -> None:
         """Replace the set of peers, given as replica ID to ``host:port``. The local ID is ignored.
 
         A peer without an address is dialed at the address that it advertises. A removed peer still gets responses while
@@ -137,10 +137,10 @@ class Links:
         """
         self._addresses.clear()  # mutate in place: the acceptor holds a reference
         self._addresses |= {peer: replicas[peer] for peer in sorted(replicas) if peer != self._identity.node}
-        self._forget_strangers()
+        self._drop_non_members()
         for peer, address in self._addresses.items():
             if address:
-                self._reach(peer, address)
+                self._connect(peer, address)
 
     def address(self, peer: str) -> str:
         """Return the address at which a peer is dialed, or "" if unknown."""
@@ -164,11 +164,11 @@ class Links:
         link = self._links.get(to)
         if link is None:
             raise not_reached(to, method, "no such peer")
-        return await self._calls.request(link, method, body, timeout_s=timeout_s)
+        return await self._rpc.request(link, method, body, timeout_s=timeout_s)
 
-    def sockets(self) -> dict[str, OnKnock]:
+    def sockets(self) -> dict[str, UpgradeHandler]:
         """Return the upgrade handlers that the link port must serve."""
-        return {LINK_PATH: self._gate.handle}
+        return {LINK_PATH: self._acceptor.handle}
 
     async def run(self) -> None:
         """Keep links to all peers connected until cancelled or closed."""
@@ -179,14 +179,14 @@ class Links:
                 self._context.client = client
                 await self._run_links()
         finally:
-            self._gate.close()
-            await self._calls.close()
+            self._acceptor.close()
+            await self._rpc.close()
             self._context.client = None
             self._stopped.set()
 
     async def close(self) -> None:
         """Close all links and wait for `run` to return."""
-        self._stopping.ring()
+        self._stopping.set()
         if self._running:
             await self._stopped.wait()
 
@@ -194,19 +194,19 @@ class Links:
         """Return the sorted IDs of peers with an open outbound link."""
         return [peer for peer in self._addresses if peer in self._links and self._links[peer].session is not None]
 
-    def understood(self) -> dict[str, int]:
+    def command_versions(self) -> dict[str, int]:
         """Return the command version advertised by each peer that has an inbound link."""
-        told = {peer: self._gate.understands(peer) for peer in self._addresses}
-        return {peer: version for peer, version in told.items() if version is not None}
+        versions = {peer: self._acceptor.command_version(peer) for peer in self._addresses}
+        return {peer: version for peer, version in versions.items() if version is not None}
 
-    def proven_peers(self, within_ns: int) -> list[str]:
+    def responsive_peers(self, within_ns: int) -> list[str]:
         """Return the sorted IDs of peers that are linked in both directions and sent a pong in the last `within_ns`."""
         now_ns, found = self._clock.now_ns(), []
         for peer in self.linked_peers():
-            session, heard_ns = self._links[peer].session, self._gate.heard_ns(peer)
+            session, heard_ns = self._links[peer].session, self._acceptor.heard_ns(peer)
             if (
                 session is not None
-                and now_ns - session.proven_ns < within_ns
+                and now_ns - session.last_pong_ns < within_ns
                 and heard_ns is not None
                 and now_ns - heard_ns < LIVE_NS
             ):
@@ -221,22 +221,22 @@ class Links:
         async with asyncio.TaskGroup() as self._group:
             for link in self._links.values():
                 self._start(link)
-            self._gate.sweep()
+            self._acceptor.sweep()
             while not await self._stopping.wait(SWEEP_S):
-                self._gate.sweep()
-                self._forget_strangers()
+                self._acceptor.sweep()
+                self._drop_non_members()
             self._group = None
             for task in self._tasks.values():
                 task.cancel()
 
-    def _reach(self, peer: str, address: str) -> None:
+    def _connect(self, peer: str, address: str) -> None:
         """Create the link to `peer`, or update its address."""
         link = self._links.get(peer)
         if link is not None:
-            link.moved(address)
+            link.set_address(address)
             return
         link = self._links[peer] = PeerLink(
-            self._context, peer, address, on_lost=self._calls.fail, on_absent=self._look_for
+            self._context, peer, address, on_lost=self._rpc.fail_pending, on_absent=self._check_peer_down
         )
         if self._group is not None:
             self._start(link)
@@ -246,22 +246,22 @@ class Links:
         name = f"link {self._identity.node}~{link.peer}"
         self._tasks[link.peer] = self._group.create_task(link.run(), name=name)
 
-    def _forget_strangers(self) -> None:
+    def _drop_non_members(self) -> None:
         """Drop the links to non-members that are no longer connected to us."""
-        for peer in [peer for peer in self._links if peer not in self._addresses and self._gate.count(peer) == 0]:
+        for peer in [peer for peer in self._links if peer not in self._addresses and self._acceptor.count(peer) == 0]:
             del self._links[peer]
             task = self._tasks.pop(peer, None)
             if task is not None:
                 task.cancel()
-                self._calls.fail(peer, "it is no longer a member")
+                self._rpc.fail_pending(peer, "it is no longer a member")
 
-    def _met(self, peer: str, address: str) -> None:
+    def _on_hello(self, peer: str, address: str) -> None:
         """Dial a connecting peer back at its advertised address, unless its address is already known."""
         known = bool(self._addresses.get(peer))
-        if address and not known and (peer in self._addresses or len(self._links) < STRANGERS_MAX):
-            self._reach(peer, address)
+        if address and not known and (peer in self._addresses or len(self._links) < NON_MEMBER_LINKS_MAX):
+            self._connect(peer, address)
 
-    def _received(self, inbound: Inbound, item: Item, size_bytes: int) -> None:
+    def _received(self, inbound: InboundLink, item: Item, size_bytes: int) -> None:
         """Dispatch a received item, testing the most frequent types first."""
         peer = inbound.peer
         link = self._links.get(peer)
@@ -274,27 +274,27 @@ class Links:
         elif isinstance(item, Ping):
             link.send_pong(Pong(item.link, item.number, self._clock.now_ns()))
         elif isinstance(item, Pong):
-            link.proven(item)
+            link.on_pong(item)
         else:
             self._received_call(link, inbound, item, size_bytes)
 
     def _received_call(
-        self, link: PeerLink, inbound: Inbound, call: Request | Answer | Failure, size_bytes: int
+        self, link: PeerLink, inbound: InboundLink, call: Request | Response | Failure, size_bytes: int
     ) -> None:
         if counter := counter_of(call):
             link.trace.received_call(call, f"{inbound.peer}/{inbound.incarnation}/{counter}", size_bytes)
         if isinstance(call, Request):
-            self._calls.serve(inbound.peer, call)
+            self._rpc.serve(inbound.peer, call)
         else:
-            self._calls.answered(inbound.peer, call)
+            self._rpc.on_response(inbound.peer, call)
 
-    def _look_for(self, peer: str) -> None:
+    def _check_peer_down(self, peer: str) -> None:
         """Report a peer as down if both directions are closed and its port refuses connections."""
         link = self._links.get(peer)
-        if link is not None and link.absent and not self._gate.count(peer):
-            self._gone(peer)
+        if link is not None and link.absent and not self._acceptor.count(peer):
+            self._on_peer_down(peer)
 
-    def _who(self) -> Identity:
+    def _current_identity(self) -> Identity:
         me = self._identity
         return Identity(
             node=me.node,
@@ -305,25 +305,25 @@ class Links:
             generation=me.generation(),
             retired=me.retired(),
             address=me.address,
-            understands=me.understands,
+            command_version=me.command_version,
         )
 
     def _peer_status(self, peer: str) -> PeerStatus:
         link, now_ns = self._links.get(peer), self._clock.now_ns()
         session = link.session if link is not None else None
-        heard_ns = self._gate.heard_ns(peer)
+        heard_ns = self._acceptor.heard_ns(peer)
         heard_age_ns = None if heard_ns is None else now_ns - heard_ns
         return PeerStatus(
             peer=peer,
             address=self._addresses[peer],
             outgoing=session is not None,
             incoming=heard_age_ns is not None and heard_age_ns < LIVE_NS,
-            why=link.why_down if link is not None else "not running",
-            proven_age_ms=(now_ns - session.proven_ns) / 1e6 if session is not None else None,
+            why=link.down_reason if link is not None else "not running",
+            proven_age_ms=(now_ns - session.last_pong_ns) / 1e6 if session is not None else None,
             heard_age_ms=None if heard_age_ns is None else heard_age_ns / 1e6,
             round_trip_ms=link.rtt_ns / 1e6 if link is not None and link.rtt_ns else None,
             sent_bytes=link.sent_bytes if link is not None else 0,
-            received_bytes=self._gate.received_bytes(peer),
+            received_bytes=self._acceptor.received_bytes(peer),
             sent_messages=link.sent_messages if link is not None else 0,
             dropped_messages=link.trace.dropped if link is not None else 0,
         )

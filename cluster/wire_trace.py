@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from typing import Any
 
-from cluster.framing import Answer, Call, Failure, Request, counter_in
+from cluster.framing import Response, Call, Failure, Request, counter_in
 from cluster.trace import Tracer
 from raft.messages import (
     Admission,
     Append,
     AppendReply,
     DigestReport,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     JoinRequest,
     Message,
-    ReadAnswer,
-    ReadQuestion,
+    ReadIndexResponse,
+    ReadIndexRequest,
     RefetchRequest,
     SnapshotChunk,
     SnapshotReply,
@@ -38,9 +38,9 @@ TYPE_NAMES: dict[type, str] = {
     AppendReply: "append-reply",
     VoteRequest: "vote-request",
     VoteReply: "vote-reply",
-    FoundingQuestion: "bootstrap-request",
-    FoundingAnswer: "bootstrap-response",
-    Founding: "bootstrap",
+    BootstrapRequest: "bootstrap-request",
+    BootstrapResponse: "bootstrap-response",
+    BootstrapEntry: "bootstrap",
     JoinRequest: "join-request",
     Admission: "admission",
     SnapshotChunk: "snapshot-chunk",
@@ -48,8 +48,8 @@ TYPE_NAMES: dict[type, str] = {
     TimeoutNow: "timeout-now",
     DigestReport: "digest-report",
     RefetchRequest: "refetch-request",
-    ReadQuestion: "read-question",
-    ReadAnswer: "read-answer",
+    ReadIndexRequest: "read-question",
+    ReadIndexResponse: "read-answer",
 }
 
 
@@ -70,7 +70,7 @@ def describe(message: Message) -> dict[str, Any]:
         return {"type": name, "index": message.index}
     if isinstance(message, RefetchRequest):
         return {"type": name, "term": message.term, "index": message.after}
-    if isinstance(message, Founding):
+    if isinstance(message, BootstrapEntry):
         return {"type": name, "term": message.entry.term, "index": message.entry.index}
     if isinstance(message, SnapshotChunk | SnapshotReply):
         return {"type": name, "term": message.term, "index": message.snapshot.index, "offset": message.offset}
@@ -80,13 +80,13 @@ def describe(message: Message) -> dict[str, Any]:
 class WireTrace:
     """Emits the trace events for one peer."""
 
-    __slots__ = ("_beats", "_match", "_peer", "_refused_ns", "_refused_why", "_tracer", "dropped")
+    __slots__ = ("_sample_count", "_match", "_peer", "_refused_ns", "_refused_why", "_tracer", "dropped")
 
     def __init__(self, tracer: Tracer, peer: str) -> None:
         self.dropped = 0
         self._tracer = tracer
         self._peer = peer
-        self._beats = 0
+        self._sample_count = 0
         self._match = -1
         self._refused_why = ""
         self._refused_ns = 0
@@ -144,29 +144,29 @@ class WireTrace:
         if isinstance(message, Append):
             return not message.entries
         if isinstance(message, AppendReply) and message.accepted:
-            news = message.match_index != self._match
+            advanced = message.match_index != self._match
             self._match = message.match_index
-            return not news
+            return not advanced
         return False
 
     def sampled(self) -> bool:
         """Return True for one in `Tracer.heartbeat_sample` calls, starting with the first."""
         every = self._tracer.heartbeat_sample
-        self._beats += 1
-        return every > 0 and self._beats % every == 1 % every
+        self._sample_count += 1
+        return every > 0 and self._sample_count % every == 1 % every
 
 
 def counter_of(call: Call) -> int:
     """Return the trace counter of a request or response; 0 if it is not traced."""
     if isinstance(call, Request):
-        return 0 if call.quiet else counter_in(call.id)
+        return 0 if call.untraced else counter_in(call.id)
     return call.counter
 
 
 def _describe_call(call: Call) -> dict[str, Any]:
     if isinstance(call, Request):
         return {"type": "request", "method": call.method}
-    if isinstance(call, Answer):
+    if isinstance(call, Response):
         return {"type": "answer", "request": counter_in(call.id)}
     assert isinstance(call, Failure), "a call is a request, an answer or a failure"
     return {"type": "failure", "request": counter_in(call.id), "code": call.code}

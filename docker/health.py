@@ -26,16 +26,16 @@ def get(address: str, path: str) -> bytes | None:
     with open(os.environ.get("SKERRY_CREDENTIALS", "/run/skerry") + "/token", encoding="ascii") as file:
         token = file.read().strip()
     head = f"GET {path} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
-    answer = b""
+    response = b""
     try:
         with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
             connection.sendall(head.encode())
             while part := connection.recv(65536):
-                answer += part
+                response += part
     except OSError as error:
         print(f"{address}: {error}")
         return None
-    status, _, rest = answer.partition(b"\r\n")
+    status, _, rest = response.partition(b"\r\n")
     body = rest.partition(b"\r\n\r\n")[2]
     if status.split()[1:2] != [b"200"]:
         print(f"{address}: {status.decode()} {body[:300].decode()}")
@@ -43,7 +43,7 @@ def get(address: str, path: str) -> bytes | None:
     return body
 
 
-def node_is_well(node: str, addresses: list[str]) -> bool:
+def node_is_healthy(node: str, addresses: list[str]) -> bool:
     """Return whether any replica reports the node as ready and as having a session."""
     for address in addresses:
         if body := get(address, f"/v1/nodes/{node}?stale=true"):
@@ -58,15 +58,15 @@ def main(arguments: list[str]) -> int:
     """Run the check named by the first argument and return the exit code."""
     match arguments:
         case ["replica"]:
-            well = get(API, "/readyz") is not None
+            healthy = get(API, "/readyz") is not None
         case ["proxy"]:
-            well = get(CHAOS_API, "/version") is not None
+            healthy = get(CHAOS_API, "/version") is not None
         case ["node", node, *addresses]:
-            well = node_is_well(node, addresses)
+            healthy = node_is_healthy(node, addresses)
         case _:
             print(__doc__)
             return 2
-    return 0 if well else 1
+    return 0 if healthy else 1
 
 
 if __name__ == "__main__":

@@ -5,10 +5,10 @@ from typing import Protocol
 
 from raft.protocols import Clock
 
-_FAR_S = 3600.0
+_DELAY_MAX_S = 3600.0
 
 
-class Handle(Protocol):
+class TimerHandle(Protocol):
     """A pending timer."""
 
     def cancel(self) -> None:
@@ -16,7 +16,7 @@ class Handle(Protocol):
         ...
 
 
-class Alarm:
+class DeadlineTimer:
     """A timer that calls `callback` at or after the earliest deadline that was set.
 
     Moving the deadline later does not reset the underlying timer. It fires early, and `callback` sets the next
@@ -28,23 +28,23 @@ class Alarm:
     """
 
     def __init__(
-        self, clock: Clock, call_later: Callable[[float, Callable[[], None]], Handle], ring: Callable[[], None]
+        self, clock: Clock, call_later: Callable[[float, Callable[[], None]], TimerHandle], callback: Callable[[], None]
     ) -> None:
         self._clock = clock
         self._call_later = call_later
-        self._ring = ring
-        self._handle: Handle | None = None
+        self._callback = callback
+        self._handle: TimerHandle | None = None
         self.deadline_ns = 0
 
-    def at(self, deadline_ns: int) -> None:
+    def fire_by(self, deadline_ns: int) -> None:
         """Make the timer fire no later than `deadline_ns`."""
         if self._handle is not None:
             if self.deadline_ns <= deadline_ns:
                 return
             self._handle.cancel()
         self.deadline_ns = deadline_ns
-        delay_s = min(max(0.0, (deadline_ns - self._clock.now_ns()) / 1e9), _FAR_S)
-        self._handle = self._call_later(delay_s, self._rings)
+        delay_s = min(max(0.0, (deadline_ns - self._clock.now_ns()) / 1e9), _DELAY_MAX_S)
+        self._handle = self._call_later(delay_s, self._fire)
 
     def cancel(self) -> None:
         """Clear the timer."""
@@ -52,6 +52,6 @@ class Alarm:
             self._handle.cancel()
             self._handle = None
 
-    def _rings(self) -> None:
+    def _fire(self) -> None:
         self._handle = None
-        self._ring()
+        self._callback()

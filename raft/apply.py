@@ -14,7 +14,7 @@ from raft.effects import Apply
 from raft.messages import Entry
 from raft.protocols import Clock, StateMachine
 
-SLICE_NS = 1_000_000
+BATCH_NS = 1_000_000
 """Target duration of one batch."""
 _ENTRIES_MAX = 1024
 _ENTRIES_FIRST = 32
@@ -32,7 +32,7 @@ class Applier:
     def __init__(self, machine: StateMachine, clock: Clock, stop_every: int) -> None:
         """End a batch at every multiple of `stop_every`, so that a digest can be taken there."""
         self.index = 0
-        self.held = self.waiting = False
+        self.paused = self.has_work = False
         self._stop_every = stop_every
         self._machine = machine
         self._clock = clock
@@ -44,20 +44,20 @@ class Applier:
         """Queue committed entries. The state machine receives entries of every kind."""
         if effect.entries:
             self._queue.append(effect.entries)
-            self.waiting = not self.held
+            self.has_work = not self.paused
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Stop applying entries until a snapshot is restored."""
-        self.held, self.waiting = True, False
+        self.paused, self.has_work = True, False
 
     def restored(self, index: int) -> None:
         """Drop the queued entries and resume, because the state was restored at `index`."""
         self._queue.clear()
         self._offset = 0
         self.index = index
-        self.held = self.waiting = False
+        self.paused = self.has_work = False
 
-    def slice(self) -> tuple[Sequence[Entry], Sequence[Any]]:
+    def apply_batch(self) -> tuple[Sequence[Entry], Sequence[Any]]:
         """Apply the next batch, and return its entries and their results."""
         head = self._queue[0]
         size = min(self._size, self._stop_every - self.index % self._stop_every)
@@ -65,20 +65,20 @@ class Applier:
         assert entries[0].index == self.index + 1, "entries are applied in order, once"
         started = self._clock.now_ns()
         results = self._machine.apply(entries)
-        took = self._clock.now_ns() - started
+        duration_ns = self._clock.now_ns() - started
         assert len(results) == len(entries), "the state machine must return one result per entry"
         self.index = entries[-1].index
         self._offset += len(entries)
         if self._offset == len(head):
             self._queue.popleft()
             self._offset = 0
-            self.waiting = bool(self._queue)
-        self._adapt(len(entries), took)
+            self.has_work = bool(self._queue)
+        self._adapt(len(entries), duration_ns)
         return entries, results
 
-    def _adapt(self, count: int, took_ns: int) -> None:
+    def _adapt(self, count: int, duration_ns: int) -> None:
         """Halve the batch size if the batch was too slow, or double it if a full batch was fast."""
-        if took_ns > SLICE_NS:
+        if duration_ns > BATCH_NS:
             self._size = max(1, count // 2)
-        elif count == self._size and took_ns < SLICE_NS // 4:
+        elif count == self._size and duration_ns < BATCH_NS // 4:
             self._size = min(_ENTRIES_MAX, self._size * 2)

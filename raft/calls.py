@@ -56,40 +56,40 @@ class Waiter(Protocol):
         ...
 
 
-class Call:
+class PendingCall:
     """A pending call. `position` is the (term, index) of its proposal, or None until that is appended."""
 
-    __slots__ = ("bucket", "id", "late", "waiter", "where")
+    __slots__ = ("bucket", "id", "timeout_error", "waiter", "position")
 
-    def __init__(self, call_id: int, waiter: Waiter, bucket: int, late: Callable[[], SkerryError]) -> None:
+    def __init__(self, call_id: int, waiter: Waiter, bucket: int, timeout_error: Callable[[], SkerryError]) -> None:
         self.id = call_id
         self.waiter = waiter
         self.bucket = bucket
-        self.late = late
-        self.where: tuple[int, int] | None = None
+        self.timeout_error = timeout_error
+        self.position: tuple[int, int] | None = None
 
 
-class Calls:
+class PendingCalls:
     """The pending calls of one driver."""
 
     def __init__(self) -> None:
         self._ids = count(1)
-        self._open: dict[int, Call] = {}
-        self._buckets: dict[int, dict[int, Call]] = {}
-        self._by_index: dict[int, list[Call]] = {}
+        self._pending: dict[int, PendingCall] = {}
+        self._buckets: dict[int, dict[int, PendingCall]] = {}
+        self._by_index: dict[int, list[PendingCall]] = {}
         self._by_applied: list[tuple[int, int]] = []
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._pending)
 
     # -- registering --
 
-    def add(self, waiter: Waiter, deadline_ns: int, late: Callable[[], SkerryError]) -> int:
+    def add(self, waiter: Waiter, deadline_ns: int, timeout_error: Callable[[], SkerryError]) -> int:
         """Register a call and return its id. If `deadline_ns` passes first, it fails with `timeout_error()`."""
         call_id = next(self._ids)
         bucket = (deadline_ns >> _BUCKET_BITS) + 1
-        call = Call(call_id, waiter, bucket, late)
-        self._open[call_id] = call
+        call = PendingCall(call_id, waiter, bucket, timeout_error)
+        self._pending[call_id] = call
         slot = self._buckets.get(bucket)
         if slot is None:
             self._buckets[bucket] = {call_id: call}
@@ -103,9 +103,9 @@ class Calls:
 
     def appended(self, call_id: int, term: int, index: int) -> None:
         """Record that the call's proposal became entry (term, index)."""
-        call = self._open.get(call_id)
+        call = self._pending.get(call_id)
         if call is not None:
-            call.where = (term, index)
+            call.position = (term, index)
             self._by_index.setdefault(index, []).append(call)
 
     # -- resolving --
@@ -116,16 +116,16 @@ class Calls:
         if calls is None:
             return
         for call in calls:
-            if call.where == (term, index):
+            if call.position == (term, index):
                 self._resolve(call.id, Outcome(index, term, result))
             else:
-                self.fail(call.id, dropped(index))
+                self.fail(call.id, dropped_error(index))
 
     def skipped(self, index: int) -> None:
         """Fail proposals up to `index` with an unknown outcome, because a snapshot replaced those entries."""
         for passed in sorted(each for each in self._by_index if each <= index):
             for call in self._by_index.pop(passed):
-                self.fail(call.id, call.late())
+                self.fail(call.id, call.timeout_error())
 
     def applied_upto(self, index: int) -> None:
         """Resolve the calls that wait for an index up to `index` to be applied."""
@@ -146,8 +146,8 @@ class Calls:
 
     def fail_all(self) -> None:
         """Fail all calls with their timeout errors, because the replica is stopping."""
-        for call in list(self._open.values()):
-            self.fail(call.id, call.late())
+        for call in list(self._pending.values()):
+            self.fail(call.id, call.timeout_error())
         self._by_index.clear()
         self._by_applied.clear()
 
@@ -162,18 +162,18 @@ class Calls:
         reached = now_ns >> _BUCKET_BITS
         for bucket in sorted(bucket for bucket in self._buckets if bucket <= reached):
             for call in list(self._buckets[bucket].values()):
-                self._forget_place(call)
-                self.fail(call.id, call.late())
-        if len(self._by_applied) > 2 * len(self._open) + 64:
-            self._by_applied = sorted(item for item in self._by_applied if item[1] in self._open)
+                self._unwatch_index(call)
+                self.fail(call.id, call.timeout_error())
+        if len(self._by_applied) > 2 * len(self._pending) + 64:
+            self._by_applied = sorted(item for item in self._by_applied if item[1] in self._pending)
 
     def _resolve(self, call_id: int, value: Any) -> None:
         call = self._close(call_id)
         if call is not None and not call.waiter.done():
             call.waiter.set_result(value)
 
-    def _close(self, call_id: int) -> Call | None:
-        call = self._open.pop(call_id, None)
+    def _close(self, call_id: int) -> PendingCall | None:
+        call = self._pending.pop(call_id, None)
         if call is not None:
             slot = self._buckets[call.bucket]
             del slot[call_id]
@@ -181,18 +181,18 @@ class Calls:
                 del self._buckets[call.bucket]
         return call
 
-    def _forget_place(self, call: Call) -> None:
+    def _unwatch_index(self, call: PendingCall) -> None:
         """Stop watching the index of an expired proposal."""
-        if call.where is None:
+        if call.position is None:
             return
-        others = [other for other in self._by_index.get(call.where[1], ()) if other is not call]
+        others = [other for other in self._by_index.get(call.position[1], ()) if other is not call]
         if others:
-            self._by_index[call.where[1]] = others
+            self._by_index[call.position[1]] = others
         else:
-            self._by_index.pop(call.where[1], None)
+            self._by_index.pop(call.position[1], None)
 
 
-def refusal(code: str, leader: str | None) -> SkerryError:
+def rejection_error(code: str, leader: str | None) -> SkerryError:
     """Return the error for the code of a `ProposalRefused`, `ReadRefused`, `TransferRefused` or `ChangeRefused`."""
     match code:
         case "not-leader":
@@ -223,7 +223,7 @@ def refusal(code: str, leader: str | None) -> SkerryError:
         case "disk-full":
             return DiskFull("the disk has no space for the log", hint="free space on the disk of the data directory")
         case "no-quorum":
-            return unconfirmed()
+            return no_quorum_error()
     raise AssertionError(f"unknown refusal {code}")
 
 
@@ -237,33 +237,33 @@ _CHANGE_HINTS = {
 }
 
 
-def change_refused(code: str, why: str) -> MembershipRefused:
+def membership_error(code: str, message: str) -> MembershipRefused:
     """Return the error for a code from `check_change`."""
-    return MembershipRefused(code, why, hint=_CHANGE_HINTS[code])
+    return MembershipRefused(code, message, hint=_CHANGE_HINTS[code])
 
 
-def not_running() -> NotLeader:
+def not_running_error() -> NotLeader:
     """Return the error for a call made while the driver is not running."""
     return NotLeader("Raft is not running on this replica", hint="try another replica", leader=None)
 
 
-def dropped(index: int) -> ProposalDropped:
+def dropped_error(index: int) -> ProposalDropped:
     """Return the error for a proposal whose index was taken by another leader's entry."""
     return ProposalDropped("the proposal was overwritten by another leader's entry", hint="retry", index=index)
 
 
-def unknown() -> OutcomeUnknown:
+def outcome_unknown_error() -> OutcomeUnknown:
     """Return the error for a proposal whose outcome was unknown at its deadline or at shutdown."""
     return OutcomeUnknown(
         "the proposal was not applied in time; it may still be applied later", hint="retry with the same request id"
     )
 
 
-def no_snapshot() -> SnapshotLate:
+def snapshot_late_error() -> SnapshotLate:
     """Return the error for a snapshot request that timed out."""
     return SnapshotLate("no snapshot was written in time", hint="the disk is full or slow; try another replica")
 
 
-def unconfirmed() -> NoQuorum:
+def no_quorum_error() -> NoQuorum:
     """Return the error for a read or barrier that timed out."""
     return NoQuorum("no majority confirmed this leader in time", hint="check the connections between replicas")

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from raft.configuration import invite, let_vote, members, remove
+from raft.configuration import invite, clear_observer, members, remove
 from raft.messages import Configuration
 from raft.quorum import majority
 
@@ -19,7 +19,7 @@ class AddMember(Struct, frozen=True):
 
     replica: str
     address: str
-    observes: bool = False
+    observer: bool = False
 
 
 class RemoveMember(Struct, frozen=True):
@@ -37,35 +37,35 @@ class PromoteMember(Struct, frozen=True):
 Change = AddMember | RemoveMember | PromoteMember
 
 
-class Refused(Struct, frozen=True):
+class Rejection(Struct, frozen=True):
     """The reason a membership change is rejected, as an error code and a message."""
 
     code: str
-    why: str
+    message: str
 
 
-def reached(configuration: Configuration, change: Change) -> bool:
+def is_satisfied(configuration: Configuration, change: Change) -> bool:
     """Return whether the configuration already reflects the change."""
     match change:
         case AddMember():
             return configuration.addresses.get(change.replica) == change.address
         case RemoveMember():
-            return not _knows(configuration, change.replica)
-    return _knows(configuration, change.replica) and change.replica not in configuration.observers
+            return not _is_known(configuration, change.replica)
+    return _is_known(configuration, change.replica) and change.replica not in configuration.observers
 
 
-def begun(configuration: Configuration, change: Change) -> Configuration:
+def begin_change(configuration: Configuration, change: Change) -> Configuration:
     """Return the first configuration to append for the change."""
     match change:
         case AddMember():
-            full = _votes_sought(configuration, besides=change.replica) >= VOTERS_MAX
-            return invite(configuration, change.replica, change.address, observes=change.observes or full)
+            full = _count_future_voters(configuration, excluding=change.replica) >= VOTERS_MAX
+            return invite(configuration, change.replica, change.address, observer=change.observer or full)
         case RemoveMember():
             return remove(configuration, change.replica)
-    return let_vote(configuration, change.replica)
+    return clear_observer(configuration, change.replica)
 
 
-def refusal(configuration: Configuration, change: Change, answers: Callable[[str], bool]) -> Refused | None:
+def check_change(configuration: Configuration, change: Change, is_active: Callable[[str], bool]) -> Rejection | None:
     """Return the reason to reject a change, or None if it may start.
 
     A change must not need a majority that is unreachable now: that would leave the cluster stuck halfway (dissertation
@@ -78,44 +78,46 @@ def refusal(configuration: Configuration, change: Change, answers: Callable[[str
     """
     replica = change.replica
     if isinstance(change, AddMember):
-        if replica in members(configuration) and answers(replica):
-            return Refused("member-exists", f"{replica} is already a member and is running")
+        if replica in members(configuration) and is_active(replica):
+            return Rejection("member-exists", f"{replica} is already a member and is running")
         known = {**members(configuration), **configuration.addresses}
         if replica not in known and len(known) >= MEMBERS_MAX:
-            return Refused("too-many-members", f"the cluster has {len(known)} members already")
+            return Rejection("too-many-members", f"the cluster has {len(known)} members already")
         return None
-    if not _knows(configuration, replica):
+    if not _is_known(configuration, replica):
         return no_such_member(change)
     if isinstance(change, PromoteMember):
-        if (votes := _votes_sought(configuration, besides=replica)) >= VOTERS_MAX:
-            return Refused("too-many-voters", f"the cluster has {votes} voters already")
+        if (votes := _count_future_voters(configuration, excluding=replica)) >= VOTERS_MAX:
+            return Rejection("too-many-voters", f"the cluster has {votes} voters already")
         return None
-    return _refuse_removal(configuration, replica, answers)
+    return _check_removal(configuration, replica, is_active)
 
 
-def no_such_member(change: Change) -> Refused:
+def no_such_member(change: Change) -> Rejection:
     """Return the rejection for a change that names an unknown replica."""
-    return Refused("no-such-member", f"the cluster has no member {change.replica}")
+    return Rejection("no-such-member", f"the cluster has no member {change.replica}")
 
 
-def _refuse_removal(configuration: Configuration, replica: str, answers: Callable[[str], bool]) -> Refused | None:
-    left = [voter for voter in sorted(configuration.voters) if voter != replica]
+def _check_removal(configuration: Configuration, replica: str, is_active: Callable[[str], bool]) -> Rejection | None:
+    remaining = [voter for voter in sorted(configuration.voters) if voter != replica]
     if replica not in configuration.voters:
         return None
-    if not left:
-        return Refused("last-voter", f"{replica} is the only voter")
-    silent = [voter for voter in left if not answers(voter)]
-    if len(left) - len(silent) < majority(len(left)):
+    if not remaining:
+        return Rejection("last-voter", f"{replica} is the only voter")
+    silent = [voter for voter in remaining if not is_active(voter)]
+    if len(remaining) - len(silent) < majority(len(remaining)):
         names = f"{', '.join(silent)} {'does' if len(silent) == 1 else 'do'} not answer"
-        return Refused(QUORUM_AT_RISK, f"without {replica} the voters would be {', '.join(left)}, of which {names}")
+        return Rejection(
+            QUORUM_AT_RISK, f"without {replica} the voters would be {', '.join(remaining)}, of which {names}"
+        )
     return None
 
 
-def _votes_sought(configuration: Configuration, *, besides: str) -> int:
+def _count_future_voters(configuration: Configuration, *, excluding: str) -> int:
     """Count the other replicas that are voters or will become voters once they have caught up."""
     known = {**members(configuration), **configuration.addresses}
-    return sum(replica != besides and replica not in configuration.observers for replica in known)
+    return sum(replica != excluding and replica not in configuration.observers for replica in known)
 
 
-def _knows(configuration: Configuration, replica: str) -> bool:
+def _is_known(configuration: Configuration, replica: str) -> bool:
     return replica in members(configuration) or replica in configuration.addresses

@@ -19,7 +19,7 @@ from raft.messages import CONFIGURATION, RETIRED_MAX, Configuration, Entry, deco
 from raft.quorum import Halves
 
 
-class Standing(StrEnum):
+class MemberRole(StrEnum):
     """The role that a configuration gives to a store."""
 
     EMPTY = "empty"
@@ -32,17 +32,17 @@ class Standing(StrEnum):
     VOTER = "voter"
 
 
-class Impossible(ValueError):
+class InvalidChange(ValueError):
     """The current configuration does not allow this change."""
 
 
-def standing(configuration: Configuration | None, replica: str, store: str) -> Standing:
+def member_role(configuration: Configuration | None, replica: str, store: str) -> MemberRole:
     """Return the role that `configuration` gives to `store` under the replica id `replica`."""
     if configuration is None:
-        return Standing.EMPTY
+        return MemberRole.EMPTY
     if store in (configuration.voters.get(replica), configuration.outgoing.get(replica)):
-        return Standing.VOTER
-    return Standing.LEARNER if configuration.learners.get(replica) == store else Standing.OUTSIDE
+        return MemberRole.VOTER
+    return MemberRole.LEARNER if configuration.learners.get(replica) == store else MemberRole.OUTSIDE
 
 
 def halves(configuration: Configuration) -> Halves:
@@ -58,13 +58,13 @@ def members(configuration: Configuration) -> dict[str, str]:
     return {replica: found[replica] for replica in sorted(found)}
 
 
-def silenced(configuration: Configuration) -> tuple[str, ...]:
+def banned_stores(configuration: Configuration) -> tuple[str, ...]:
     """Return the retired stores whose connections must be rejected.
 
     A removed store is not included until the joint configuration ends, because it still votes.
     """
-    spoken_to = members(configuration).values()
-    return tuple([store for store in configuration.retired if store not in spoken_to])
+    active = members(configuration).values()
+    return tuple([store for store in configuration.retired if store not in active])
 
 
 # -- changes -------------------------------------------------------------------------------------
@@ -79,38 +79,38 @@ def enter_joint(
     Without `autoleave`, the joint configuration ends only on request. Raises InvalidChange.
     """
     if configuration.outgoing:
-        raise Impossible("the configuration is already joint")
+        raise InvalidChange("the configuration is already joint")
     if not configuration.voters:
-        raise Impossible("cannot change a configuration that has no voters")
+        raise InvalidChange("cannot change a configuration that has no voters")
     return replace(_changed(configuration, voters, learners), outgoing=configuration.voters, autoleave=autoleave)
 
 
 def leave_joint(configuration: Configuration) -> Configuration:
     """Return the configuration without its outgoing voters. Raises InvalidChange."""
     if not configuration.outgoing:
-        raise Impossible("the configuration is not joint")
+        raise InvalidChange("the configuration is not joint")
     return replace(configuration, outgoing={}, autoleave=True)
 
 
-def change_directly(configuration: Configuration, voters: dict[str, str], learners: dict[str, str]) -> Configuration:
+def simple_change(configuration: Configuration, voters: dict[str, str], learners: dict[str, str]) -> Configuration:
     """Switch to these voters and learners without a joint configuration (dissertation §4.1).
 
     At most one voter may differ, so that every old majority overlaps every new one. Raises InvalidChange.
     """
     if configuration.outgoing:
-        raise Impossible("the joint configuration must end before the next change")
+        raise InvalidChange("the joint configuration must end before the next change")
     changed = _changed(configuration, voters, learners)
     before, after = configuration.voters.values(), voters.values()
     if sum([store not in after for store in before]) + sum([store not in before for store in after]) > 1:
-        raise Impossible("changing several voters needs a joint configuration")
+        raise InvalidChange("changing several voters needs a joint configuration")
     return changed
 
 
 def _changed(configuration: Configuration, voters: dict[str, str], learners: dict[str, str]) -> Configuration:
     if not voters:
-        raise Impossible("a configuration needs at least one voter")
+        raise InvalidChange("a configuration needs at least one voter")
     if both := [replica for replica in sorted(learners) if replica in voters]:
-        raise Impossible(f"{', '.join(both)}: cannot be both voter and learner")
+        raise InvalidChange(f"{', '.join(both)}: cannot be both voter and learner")
     retired = _retired(configuration, voters, learners)
     return replace(configuration, voters=voters, learners=learners, retired=retired)
 
@@ -124,7 +124,7 @@ def replace_store(configuration: Configuration, replica: str, store: str) -> Con
     learners = {**configuration.learners, replica: store}
     if replica in configuration.voters:
         return enter_joint(configuration, voters, learners)
-    return change_directly(configuration, voters, learners)
+    return simple_change(configuration, voters, learners)
 
 
 def promote(configuration: Configuration, replica: str) -> Configuration:
@@ -133,10 +133,10 @@ def promote(configuration: Configuration, replica: str) -> Configuration:
     return enter_joint(configuration, {**configuration.voters, replica: configuration.learners[replica]}, learners)
 
 
-def invite(configuration: Configuration, replica: str, address: str, *, observes: bool) -> Configuration:
+def invite(configuration: Configuration, replica: str, address: str, *, observer: bool) -> Configuration:
     """Record the address of `replica`. If it has no store yet, the store it joins with will be accepted."""
     observers = [each for each in configuration.observers if each != replica]
-    if observes:
+    if observer:
         observers.append(replica)
     return replace(
         configuration,
@@ -145,7 +145,7 @@ def invite(configuration: Configuration, replica: str, address: str, *, observes
     )
 
 
-def let_vote(configuration: Configuration, replica: str) -> Configuration:
+def clear_observer(configuration: Configuration, replica: str) -> Configuration:
     """Remove `replica` from the observers, so that it can be promoted."""
     return replace(configuration, observers=tuple(each for each in configuration.observers if each != replica))
 
@@ -153,27 +153,27 @@ def let_vote(configuration: Configuration, replica: str) -> Configuration:
 def remove(configuration: Configuration, replica: str) -> Configuration:
     """Start removing `replica` and retire its store. Raises InvalidChange."""
     known = replace(
-        let_vote(configuration, replica),
+        clear_observer(configuration, replica),
         addresses={name: address for name, address in configuration.addresses.items() if name != replica},
     )
     voters = {name: store for name, store in configuration.voters.items() if name != replica}
     learners = {name: store for name, store in configuration.learners.items() if name != replica}
     if replica in configuration.voters:
         return enter_joint(known, voters, learners)
-    return change_directly(known, voters, learners)
+    return simple_change(known, voters, learners)
 
 
 def _retired(before: Configuration, voters: dict[str, str], learners: dict[str, str]) -> tuple[str, ...]:
     """Return the stores retired so far, plus those that the next configuration drops."""
     kept = [*voters.values(), *learners.values()]
-    gone = [store for store in members(before).values() if store not in kept]
-    return (*before.retired, *gone)[-RETIRED_MAX:]
+    dropped = [store for store in members(before).values() if store not in kept]
+    return (*before.retired, *dropped)[-RETIRED_MAX:]
 
 
 # -- history -------------------------------------------------------------------------------------
 
 
-class Configurations:
+class ConfigurationHistory:
     """The configurations in a log, oldest first, each with the index of its entry.
 
     Attributes:
@@ -182,20 +182,20 @@ class Configurations:
     """
 
     def __init__(self) -> None:
-        self._held: list[tuple[int, Configuration]] = []
+        self._history: list[tuple[int, Configuration]] = []
         self.index = 0
         self.current: Configuration | None = None
 
     def at(self, index: int) -> tuple[int, Configuration] | None:
         """Return (entry index, configuration) in effect for a log that ends at `index`."""
-        return next((held for held in reversed(self._held) if held[0] <= index), None)
+        return next((item for item in reversed(self._history) if item[0] <= index), None)
 
     def lease_ns(self, commit_index: int, *, longest: bool) -> int:
         """Return the longest or shortest lease duration among the committed and all uncommitted configurations.
 
         While a change of the duration is uncommitted, an earlier or later leader may use either value.
         """
-        leases = [configuration.lease_ns for index, configuration in self._held if index > commit_index]
+        leases = [configuration.lease_ns for index, configuration in self._history if index > commit_index]
         committed = self.at(commit_index)
         leases += [committed[1].lease_ns] if committed else []
         return (max if longest else min)(leases, default=0)
@@ -204,20 +204,20 @@ class Configurations:
         """Record appended entries and return whether the configuration changed. Raises msgspec.MsgspecError."""
         found = [(entry.index, decode_configuration(entry.data)) for entry in entries if entry.kind == CONFIGURATION]
         if found:
-            self._hold([*self._held, *found])
+            self._set_history([*self._history, *found])
         return bool(found)
 
     def truncated(self, from_index: int) -> bool:
         """Drop configurations from `from_index` on and return whether any were dropped."""
-        kept = [held for held in self._held if held[0] < from_index]
-        lost = len(kept) < len(self._held)
-        self._hold(kept)
+        kept = [item for item in self._history if item[0] < from_index]
+        lost = len(kept) < len(self._history)
+        self._set_history(kept)
         return lost
 
     def rebase(self, index: int, configuration: Configuration) -> None:
         """Replace the history up to `index` with a snapshot's `configuration`, which came from entry `index`."""
-        self._hold([(index, configuration), *[held for held in self._held if held[0] > index]])
+        self._set_history([(index, configuration), *[item for item in self._history if item[0] > index]])
 
-    def _hold(self, held: list[tuple[int, Configuration]]) -> None:
-        self._held = held
-        self.index, self.current = held[-1] if held else (0, None)
+    def _set_history(self, history: list[tuple[int, Configuration]]) -> None:
+        self._history = history
+        self.index, self.current = history[-1] if history else (0, None)

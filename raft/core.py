@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from raft.configuration import Standing, standing
-from raft.digests import Digests
+from raft.configuration import MemberRole, member_role
+from raft.digests import ConsistencyChecker
 from raft.effects import Effect, Role
 from raft.election import Elections
 from raft.events import (
@@ -19,7 +19,7 @@ from raft.events import (
     ChunkTaken,
     Digested,
     Event,
-    HandOver,
+    TransferLeadership,
     PeerGone,
     Persisted,
     Proposed,
@@ -32,10 +32,10 @@ from raft.events import (
     Tick,
     WritesTimed,
 )
-from raft.follower import check, on_append
-from raft.founding import Foundings
-from raft.install import check_chunk, on_chunk, on_chunk_taken, on_received
-from raft.leases import Leases
+from raft.follower import check_append, on_append
+from raft.founding import Bootstrap
+from raft.install import check_chunk, on_chunk, on_chunk_taken, on_snapshot_received
+from raft.leases import LeaderLease
 from raft.log import Log
 from raft.membership import Membership
 from raft.messages import (
@@ -45,13 +45,13 @@ from raft.messages import (
     AppendReply,
     Configuration,
     DigestReport,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     JoinRequest,
     Message,
-    ReadAnswer,
-    ReadQuestion,
+    ReadIndexResponse,
+    ReadIndexRequest,
     RefetchRequest,
     Snapshot,
     SnapshotChunk,
@@ -63,16 +63,16 @@ from raft.messages import (
     VoteRequest,
 )
 from raft.progress import Progress
-from raft.protocols import Dice
+from raft.protocols import Rng
 from raft.reads import Reads
 from raft.refetch import Refetch
 from raft.replication import Replication
-from raft.slowness import Slowness
-from raft.snapshots import describe, in_transfer, on_taken
+from raft.slowness import SlowDiskDetector
+from raft.snapshots import snapshot_header, in_transfer, on_snapshot_taken
 from raft.state import NEVER_NS, CoreConfig, Recovered, State
-from raft.transfer import Transfer
+from raft.transfer import LeadershipTransfer
 
-Consensus = (
+RaftMessage = (
     Append
     | AppendReply
     | VoteRequest
@@ -81,11 +81,11 @@ Consensus = (
     | SnapshotReply
     | TimeoutNow
     | RefetchRequest
-    | ReadQuestion
-    | ReadAnswer
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 """Messages of the Raft protocol proper, as opposed to bootstrap and digest messages. Most frequent first."""
-_ANSWERS = (AppendReply, VoteReply, SnapshotReply)
+_RESPONSES = (AppendReply, VoteReply, SnapshotReply)
 
 __all__ = ["Core", "CoreConfig", "Recovered"]
 
@@ -93,19 +93,19 @@ __all__ = ["Core", "CoreConfig", "Recovered"]
 class Core:
     """One replica's consensus state, driven by events."""
 
-    def __init__(self, config: CoreConfig, recovered: Recovered, dice: Dice, now_ns: int) -> None:
+    def __init__(self, config: CoreConfig, recovered: Recovered, rng: Rng, now_ns: int) -> None:
         """Start from the recovered state. If the log does not list this store, the replica asks to join."""
-        self._state = State(config, recovered, dice, now_ns)
-        self._foundings = Foundings(self._state)
+        self._state = State(config, recovered, rng, now_ns)
+        self._bootstrap = Bootstrap(self._state)
         self._elections = Elections(self._state)
         self._replication = Replication(self._state)
         self._membership = Membership(self._state, self._replication)
-        self._leases = Leases(self._state)
+        self._leases = LeaderLease(self._state)
         self._reads = Reads(self._state, self._replication, self._leases)
-        self._transfer = Transfer(self._state)
-        self._slowness = Slowness(self._state, self._transfer)
+        self._transfer = LeadershipTransfer(self._state)
+        self._slow_disk_detector = SlowDiskDetector(self._state, self._transfer)
         self._refetch = Refetch(self._state, self._replication)
-        self._digests = Digests(self._state, self._transfer)
+        self._digests = ConsistencyChecker(self._state, self._transfer)
 
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects to execute, in order.
@@ -121,7 +121,7 @@ class Core:
             assert state.applied_index <= event.index <= state.commit_index, "applied an uncommitted entry"
             state.applied_index = event.index
             return []
-        if state.leads and state.durability.oldest_write_ns is not None and type(event) is not Persisted:
+        if state.is_leader and state.unstable.oldest_write_ns is not None and type(event) is not Persisted:
             self._replication.check_disk()
         match event:
             case Received():  # most frequent first
@@ -131,126 +131,128 @@ class Core:
             case Tick():
                 self._on_tick()
             case Proposed():
-                self._replication.propose(event.proposals, self._refuses)
+                self._replication.propose(event.proposals, self._rejection_code)
             case ReadRequested():
                 self._reads.request(event)
-            case HandOver():
+            case TransferLeadership():
                 self._transfer.request(event)
             case ChangeMembers():
                 self._membership.request(event)
             case PeerGone():
                 self._elections.leader_gone(event.peer)
             case WritesTimed():
-                self._slowness.timed(event)
+                self._slow_disk_detector.on_writes_timed(event)
             case SnapshotTaken():
-                on_taken(state, event)
+                on_snapshot_taken(state, event)
             case ChunkTaken():
                 on_chunk_taken(state, event)
             case SnapshotReceived():
-                if on_received(state, event):
+                if on_snapshot_received(state, event):
                     self._digests.restored()
             case SnapshotLost():
-                self._replication.transfers.lost(event.snapshot)
+                self._replication.snapshot_sender.on_snapshot_lost(event.snapshot)
             case Digested():
                 self._digests.on_digested(event)
             case StateDropped():
                 self._refetch.begin()
-        if state.leads and not self._transfer.closes_log:
+        if state.is_leader and not self._transfer.in_progress:
             self._membership.advance()
         if state.diverged:
             self._digests.advance()
-        if self._transfer.closes_log:
+        if self._transfer.in_progress:
             self._transfer.advance()
-        if self._refetch.ask_deadline_ns != NEVER_NS:
+        if self._refetch.retry_deadline_ns != NEVER_NS:
             self._refetch.advance()
-        if state.leads:
+        if state.is_leader:
             self._leases.advance()
-        self._reads.advance(may_write=not (self._transfer.closes_log or state.disk_full))
+        self._reads.advance(may_write=not (self._transfer.in_progress or state.disk_full))
         return state.finish_step()
 
     def next_deadline_ns(self) -> int:
         """Return when the next `Tick` is due, on the clock used by events."""
         state = self._state
-        if state.leads:
+        if state.is_leader:
             role_ns = self._replication.deadline_ns
         else:
-            role_ns = min(state.election_deadline_ns, self._foundings.ask_deadline_ns, self._reads.ask_deadline_ns)
-        return min(role_ns, self._transfer.deadline_ns, self._digests.ask_deadline_ns, self._refetch.ask_deadline_ns)
+            role_ns = min(state.election_deadline_ns, self._bootstrap.retry_deadline_ns, self._reads.retry_deadline_ns)
+        return min(
+            role_ns, self._transfer.deadline_ns, self._digests.retry_deadline_ns, self._refetch.retry_deadline_ns
+        )
 
     @property
-    def _refuses(self) -> str:
+    def _rejection_code(self) -> str:
         """The error code with which a leader rejects proposals, or "" if it accepts them."""
-        return "handing-over" if self._transfer.closes_log else self._digests.refuses
+        return "handing-over" if self._transfer.in_progress else self._digests.rejection_code
 
     # -- time ----------------------------------------------------------------------------------
 
     def _on_tick(self) -> None:
         state, replication = self._state, self._replication
-        if state.now_ns >= self._digests.ask_deadline_ns:
-            self._digests.ask_again()
-        if not state.leads:
-            if state.now_ns >= self._foundings.ask_deadline_ns:
-                self._foundings.ask()
+        if state.now_ns >= self._digests.retry_deadline_ns:
+            self._digests.retry()
+        if not state.is_leader:
+            if state.now_ns >= self._bootstrap.retry_deadline_ns:
+                self._bootstrap.send_requests()
             if state.now_ns >= state.election_deadline_ns:
                 self._elections.timeout()
         else:
-            replication.check_office()
-            if state.leads and state.now_ns >= replication.beat_deadline_ns:
-                self._reads.beat()
-            if state.leads and state.commits_from_ns:
+            replication.check_quorum()
+            if state.is_leader and state.now_ns >= replication.heartbeat_deadline_ns:
+                self._reads.heartbeat()
+            if state.is_leader and state.commits_from_ns:
                 replication.advance_commit()
-            if state.leads and state.now_ns >= replication.commit_deadline_ns:
+            if state.is_leader and state.now_ns >= replication.commit_deadline_ns:
                 replication.announce_commit()
-            if state.leads and state.now_ns >= replication.transfers.deadline_ns:
-                replication.transfers.advance()
+            if state.is_leader and state.now_ns >= replication.snapshot_sender.deadline_ns:
+                replication.snapshot_sender.advance()
 
     # -- disk ----------------------------------------------------------------------------------
 
     def _on_persisted(self, event: Persisted) -> None:
         state = self._state
-        if (began_ns := state.durability.oldest_write_ns) is not None:
-            state.wrote(state.now_ns - began_ns)
+        if (started_ns := state.unstable.oldest_write_ns) is not None:
+            state.observe_write(state.now_ns - started_ns)
         state.disk_full = event.full
-        state.durability.completed(event.write, event.last_term, event.last_index, state.log)
+        state.unstable.completed(event.write, event.last_term, event.last_index, state.log)
         state.announce_durable(event.write)
-        if state.leads:
-            if state.durability.index > state.commit_index:
+        if state.is_leader:
+            if state.unstable.index > state.commit_index:
                 self._replication.advance_commit()
-        elif self._elections.own_vote_durable():
-            self._lead()
-        elif state.configuration is not None and self._foundings.on_holder(state.config.store_id):
+        elif self._elections.count_own_vote():
+            self._become_leader()
+        elif state.configuration is not None and self._bootstrap.on_first_entry_ack(state.config.store_id):
             self._elections.timeout()
 
-    def _lead(self) -> None:
-        self._elections.lead()
+    def _become_leader(self) -> None:
+        self._elections.become_leader()
         self._membership.start()
-        self._leases.take_office()
+        self._leases.on_elected()
         self._replication.start()
 
     # -- messages ------------------------------------------------------------------------------
 
     def _on_received(self, event: Received) -> None:
         state, sender, message = self._state, event.sender, event.message
-        if sender not in state.peers and self._ignores(sender, event.store, message):
+        if sender not in state.peers and self._should_ignore(sender, event.store, message):
             return
-        if isinstance(message, Consensus):
+        if isinstance(message, RaftMessage):
             if state.admitted:  # an empty replica accepts entries only after a configuration lists its store
-                self._on_consensus(sender, event.store, message)
+                self._on_raft_message(sender, event.store, message)
             elif sender not in state.peers:
-                self._foundings.on_stranger(sender)
-        elif isinstance(message, FoundingQuestion | JoinRequest):
-            if message.store_id == event.store and self._foundings.on_question(sender, message):
-                self._membership.asked(sender, event.store)
+                self._bootstrap.on_unknown_sender(sender)
+        elif isinstance(message, BootstrapRequest | JoinRequest):
+            if message.store_id == event.store and self._bootstrap.on_request(sender, message):
+                self._membership.on_join_request(sender, event.store)
         elif isinstance(message, Admission):
-            self._foundings.on_admission(message)
+            self._bootstrap.on_admission(message)
         elif isinstance(message, DigestReport):
             self._digests.on_report(sender, event.store, message)
-        elif isinstance(message, FoundingAnswer):
-            self._foundings.on_answer(sender, message)
+        elif isinstance(message, BootstrapResponse):
+            self._bootstrap.on_response(sender, message)
         else:
-            self._foundings.on_offer(sender, message)
+            self._bootstrap.on_first_entry(sender, message)
 
-    def _on_consensus(self, sender: str, store: str, message: Consensus) -> None:
+    def _on_raft_message(self, sender: str, store: str, message: RaftMessage) -> None:
         """Handle a Raft protocol message.
 
         Requests are answered for any sender, because it may have a newer configuration (§6). For the same reason a
@@ -266,14 +268,14 @@ class Core:
             if state.configuration is None:
                 return  # an empty replica never votes (see `bootstrap`)
             if message.pre:
-                self._elections.answer_pre_vote(sender, message)
+                self._elections.on_pre_vote_request(sender, message)
             else:
-                self._elections.answer_vote(sender, message)
+                self._elections.on_vote_request(sender, message)
             return
-        if type(message) in _ANSWERS and not self._counts(sender, store):
+        if type(message) in _RESPONSES and not self._is_member_store(sender, store):
             return
         if type(message) is Append:
-            check(message)
+            check_append(message)
         elif type(message) is SnapshotChunk:
             check_chunk(message)
         if message.term > state.term and not (type(message) is VoteReply and message.pre and message.granted):
@@ -282,27 +284,27 @@ class Core:
             on_append(state, sender, message)
         elif type(message) is AppendReply:
             self._replication.on_reply(sender, message)
-            if message.accepted and self._foundings.on_holder(store):
+            if message.accepted and self._bootstrap.on_first_entry_ack(store):
                 self._elections.timeout()
         elif type(message) is SnapshotChunk:
             on_chunk(state, sender, message)
         elif type(message) is SnapshotReply:
             self._replication.on_snapshot_reply(sender, message)
         elif type(message) is VoteReply:
-            state.answered(sender, message.sent_ns)
-            if self._elections.count_reply(store, message):
-                self._lead()
+            state.observe_reply(sender, message.sent_ns)
+            if self._elections.on_vote_reply(store, message):
+                self._become_leader()
         elif type(message) is TimeoutNow:
-            self._elections.stand_in(sender, message)
+            self._elections.on_timeout_now(sender, message)
         elif type(message) is RefetchRequest:
-            if not self._transfer.closes_log:  # a refetch may append an entry; the follower will retry
+            if not self._transfer.in_progress:  # a refetch may append an entry; the follower will retry
                 self._refetch.on_request(sender, message)
-        elif type(message) is ReadQuestion:
-            self._reads.on_question(sender, message)
-        elif type(message) is ReadAnswer:
-            self._reads.on_answer(message)
+        elif type(message) is ReadIndexRequest:
+            self._reads.on_request(sender, message)
+        elif type(message) is ReadIndexResponse:
+            self._reads.on_response(message)
 
-    def _ignores(self, sender: str, store: str, message: Message) -> bool:
+    def _should_ignore(self, sender: str, store: str, message: Message) -> bool:
         """Return whether to drop a message from a sender that is not in our configuration.
 
         Such senders are normally accepted, since their configuration may be newer (dissertation §4.1). Retired stores
@@ -315,19 +317,19 @@ class Core:
             return False
         if isinstance(message, AppendReply) and sender in self._state.progress:
             return False
-        if isinstance(message, FoundingQuestion) and configuration is not None and sender in configuration.addresses:
+        if isinstance(message, BootstrapRequest) and configuration is not None and sender in configuration.addresses:
             return False
-        if sender == self._state.id or isinstance(message, FoundingQuestion | FoundingAnswer | Founding):
+        if sender == self._state.id or isinstance(message, BootstrapRequest | BootstrapResponse | BootstrapEntry):
             return True
         return configuration is not None and store in configuration.retired
 
-    def _counts(self, sender: str, store: str) -> bool:
+    def _is_member_store(self, sender: str, store: str) -> bool:
         """Return whether the configuration lists `store` for `sender`. A leader accepts only the newest store."""
         state = self._state
-        if state.leads:
+        if state.is_leader:
             progress = state.progress.get(sender)
             return progress is not None and progress.store == store
-        return standing(state.configuration, sender, store) in (Standing.VOTER, Standing.LEARNER)
+        return member_role(state.configuration, sender, store) in (MemberRole.VOTER, MemberRole.LEARNER)
 
     # -- views ---------------------------------------------------------------------------------
 
@@ -359,7 +361,7 @@ class Core:
     @property
     def slow_disks(self) -> tuple[tuple[str, int], ...]:
         """On a leader, (replica, write latency in ns) for each slow disk. Empty otherwise."""
-        return self._slowness.disks if self.role is Role.LEADER else ()
+        return self._slow_disk_detector.disks if self.role is Role.LEADER else ()
 
     @property
     def voted_for(self) -> str | None:
@@ -384,7 +386,7 @@ class Core:
     @property
     def durable_index(self) -> int:
         """Highest index up to which the local disk matches the in-memory log."""
-        return self._state.durability.index
+        return self._state.unstable.index
 
     @property
     def log(self) -> Log:
@@ -413,7 +415,7 @@ class Core:
 
     def describe_snapshot(self, index: int) -> SnapshotHeader:
         """Return the header for a snapshot of the state at the applied index `index`."""
-        return describe(self._state, index)
+        return snapshot_header(self._state, index)
 
     def is_sending(self, snapshot: SnapshotId) -> bool:
         """Return whether this snapshot is being sent to a follower, so that its file must be kept."""
@@ -441,14 +443,14 @@ class Core:
         return found[1] if found else None
 
     @property
-    def votes(self) -> bool:
+    def is_voter(self) -> bool:
         """Whether this replica's store is a voter."""
-        return self._state.votes
+        return self._state.is_voter
 
     @property
-    def learns(self) -> bool:
+    def is_learner(self) -> bool:
         """Whether this replica is a learner or is waiting to join an existing cluster."""
-        return self._state.standing is Standing.LEARNER or self._foundings.joining
+        return self._state.member_role is MemberRole.LEARNER or self._bootstrap.joining
 
     @property
     def progress(self) -> Mapping[str, Progress]:

@@ -35,21 +35,21 @@ class Histogram:
         if duration_ns > self.max_ns:
             self.max_ns = duration_ns
 
-    def quantile_ns(self, share: float) -> int:
+    def quantile_ns(self, quantile: float) -> int:
         """Return the upper bound of the bucket that contains the quantile, or 0 if there are no observations."""
-        bound_ns = quantile_ns(self.counts, share)
+        bound_ns = quantile_ns(self.counts, quantile)
         return bound_ns if bound_ns <= BOUNDS_NS[-1] else self.max_ns
 
 
-def quantile_ns(counts: Sequence[int], share: float) -> int:
+def quantile_ns(counts: Sequence[int], quantile: float) -> int:
     """Return the upper bound of the bucket that contains the quantile, or 0 if all counts are 0.
 
     The overflow bucket's bound is taken to be twice the last bound.
     """
-    wanted, seen = share * sum(counts), 0
+    rank, seen = quantile * sum(counts), 0
     for bucket, counted in enumerate(counts):
         seen += counted
-        if counted and seen >= wanted:
+        if counted and seen >= rank:
             return _FIRST_BOUND_NS << bucket
     return 0
 

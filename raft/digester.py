@@ -6,14 +6,14 @@ from raft.apply import Applier
 from raft.core import Core, CoreConfig
 from raft.effects import Diverged, Split, TakeDigest
 from raft.events import Digested, Event, StateDropped
-from raft.lanes import Job, LaneName
-from raft.observe import Reporter
+from raft.lanes import Job, JobQueue
+from raft.observe import Tracer
 from raft.protocols import Clock, StateMachine
 from raft.snapshotter import Snapshotter
-from raft.status import Standing
+from raft.status import ConsistencyStatus
 from raft.store.log_store import LogStore
 
-WORKING_MAX = 2
+DIGESTS_IN_PROGRESS_MAX = 2
 """Maximum digests in progress. Digests that fall due beyond this are skipped."""
 
 
@@ -38,7 +38,7 @@ class Digester:
         machine: StateMachine,
         applier: Applier,
         snapshots: Snapshotter,
-        report: Reporter,
+        report: Tracer,
         step: Callable[[Event], None],
     ) -> None:
         self._core = core
@@ -51,20 +51,20 @@ class Digester:
         self._report = report
         self._step = step
         self.queued: list[Job] = []
-        self._working = 0
+        self._in_progress = 0
         self._generation = 0
-        self._begun = 0
-        self._given_up = False
+        self._last_started = 0
+        self._drop_pending = False
         self._unusable_until: int | None = None
-        self._told = Standing.OK
-        self.on_standing: list[Callable[[], None]] = []
+        self._notified = ConsistencyStatus.OK
+        self.on_consistency: list[Callable[[], None]] = []
 
     @property
-    def standing(self) -> Standing:
+    def consistency(self) -> ConsistencyStatus:
         """Whether the state is healthy, diverged, or part of a split with no majority."""
         if self._unusable_until is not None:
-            return Standing.DIVERGED
-        return Standing.SPLIT if self._core.split else Standing.OK
+            return ConsistencyStatus.DIVERGED
+        return ConsistencyStatus.SPLIT if self._core.split else ConsistencyStatus.OK
 
     @property
     def usable_index(self) -> int:
@@ -74,7 +74,7 @@ class Digester:
     def recover(self) -> None:
         """Discard the state again if it was marked as diverged before the restart."""
         if self._store.diverged:
-            self._hold()
+            self._discard_state()
 
     def jobs(self) -> list[Job]:
         """Return and clear the queued jobs. The callback of each must be run when it finishes."""
@@ -83,20 +83,20 @@ class Digester:
 
     # -- digests -----------------------------------------------------------------------------------
 
-    def consider(self) -> None:
+    def advance(self) -> None:
         """Start a digest if one is due, and advance any refetch. Called between apply batches."""
         index = self._applier.index
         if index % self._every == 0:
             self._begin(index)
         if self._unusable_until is None:
             return
-        if self._given_up:
+        if self._drop_pending:
             if self._snapshots.idle:
-                self._given_up = False
+                self._drop_pending = False
                 self._step(StateDropped(self._clock.now_ns()))
-        elif not self._applier.held and index >= self._unusable_until:
+        elif not self._applier.paused and index >= self._unusable_until:
             self._unusable_until = None
-            self._changed()
+            self._notify_if_changed()
 
     def take(self, effect: TakeDigest) -> None:
         """Start an extra digest if the requested index is the current applied index."""
@@ -104,14 +104,14 @@ class Digester:
             self._begin(effect.index)
 
     def _begin(self, index: int) -> None:
-        if index in (0, self._begun) or self._applier.held or self._working >= WORKING_MAX:
+        if index in (0, self._last_started) or self._applier.paused or self._in_progress >= DIGESTS_IN_PROGRESS_MAX:
             return
-        self._begun = index
-        self._working += 1
+        self._last_started = index
+        self._in_progress += 1
         generation, frozen = self._generation, self._machine.freeze()
 
         def hashed(job: Job) -> None:
-            self._working -= 1
+            self._in_progress -= 1
             frozen.release()
             if job.error is not None:
                 raise job.error
@@ -119,49 +119,49 @@ class Digester:
                 self._report.digest(index, job.result)
                 self._step(Digested(self._clock.now_ns(), index, job.result))
 
-        self.queued.append(Job(LaneName.DIGEST, frozen.digest, hashed))
+        self.queued.append(Job(JobQueue.DIGEST, frozen.digest, hashed))
 
     # -- divergence --
 
     def diverged(self, effect: Diverged) -> None:
         """Stop applying to, snapshotting and serving a state that differs from the majority's."""
         self._report.diverged(effect)
-        self._hold()
+        self._discard_state()
         self._mark(diverged=True)
 
     def split(self, effect: Split) -> None:
         """Report the start or end of a split with no majority."""
         self._report.split(effect)
-        self._changed()
+        self._notify_if_changed()
 
     def restored(self) -> None:
         """Reset after the state machine was restored from a snapshot."""
         self._generation += 1
-        self._begun = 0
-        self._given_up = False
+        self._last_started = 0
+        self._drop_pending = False
         if self._unusable_until is not None:
-            self._snapshots.held = False
+            self._snapshots.paused = False
             self._mark(diverged=False)
 
-    def _hold(self) -> None:
-        self._applier.hold()
-        self._snapshots.held = True
-        self._given_up, self._unusable_until = True, self._applier.index
+    def _discard_state(self) -> None:
+        self._applier.pause()
+        self._snapshots.paused = True
+        self._drop_pending, self._unusable_until = True, self._applier.index
         self._generation += 1
-        self._changed()
+        self._notify_if_changed()
 
     def _mark(self, *, diverged: bool) -> None:
         """Queue a job that sets or clears the store's diverged marker, so that it survives a restart."""
-        self.queued.append(Job(LaneName.OWN, lambda: self._store.mark_diverged(diverged), _must))
+        self.queued.append(Job(JobQueue.OWN, lambda: self._store.mark_diverged(diverged), _raise_on_error))
 
-    def _changed(self) -> None:
-        if self.standing is self._told:
+    def _notify_if_changed(self) -> None:
+        if self.consistency is self._notified:
             return
-        self._told = self.standing
-        for callback in self.on_standing:
+        self._notified = self.consistency
+        for callback in self.on_consistency:
             callback()
 
 
-def _must(job: Job) -> None:
+def _raise_on_error(job: Job) -> None:
     if job.error is not None:
         raise job.error

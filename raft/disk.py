@@ -101,11 +101,11 @@ class RealDisk:
         """Remove a file; durable after `sync_directory`."""
         os.unlink(name, dir_fd=self._descriptor)
 
-    def set_aside(self, name: str, folder: str) -> None:
+    def set_aside(self, name: str, directory: str) -> None:
         """Move a file into the subdirectory `directory`, adding a numeric suffix if the name is taken."""
         with contextlib.suppress(FileExistsError):
-            os.mkdir(folder, _DIRECTORY_MODE, dir_fd=self._descriptor)
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._descriptor)
+            os.mkdir(directory, _DIRECTORY_MODE, dir_fd=self._descriptor)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._descriptor)
         try:
             taken = os.listdir(descriptor)
             os.rename(name, free_name(name, taken), src_dir_fd=self._descriptor, dst_dir_fd=descriptor)

@@ -17,7 +17,7 @@ class _Write:
         self.started_ns = started_ns
 
 
-class Durability:
+class Unstable:
     """Track writes in flight, and so which entries and hard state have reached the local disk.
 
     Invariant: `index` never covers an entry whose bytes on disk may differ from those in memory. Overwriting a suffix

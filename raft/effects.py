@@ -78,14 +78,14 @@ class ReadRefused(Struct, frozen=True, gc=False):
     leader: str | None
 
 
-class HandedOver(Struct, frozen=True, gc=False):
+class LeadershipTransferred(Struct, frozen=True, gc=False):
     """The leadership transfer of call `id` succeeded, and `leader` is the new leader."""
 
     id: int
     leader: str
 
 
-class HandOverRefused(Struct, frozen=True, gc=False):
+class TransferRefused(Struct, frozen=True, gc=False):
     """The leadership transfer of call `id` failed. `code`: not-leader or no-successor."""
 
     id: int
@@ -118,7 +118,7 @@ class RoleChanged(Struct, frozen=True, gc=False):
     why: str
 
 
-class Waits(StrEnum):
+class TimeoutKind(StrEnum):
     """An adaptive timeout: the election timeout, or the timeout for local disk writes."""
 
     ELECTION = "election"
@@ -128,7 +128,7 @@ class Waits(StrEnum):
 class TimeoutChanged(Struct, frozen=True, gc=False):
     """An adaptive timeout changed (see `raft.core.timeouts`). `why` is a human-readable reason."""
 
-    waits: Waits
+    kind: TimeoutKind
     timeout_ns: int
     why: str
 
@@ -251,8 +251,8 @@ Effect = (
     | ProposalRefused
     | ReadReady
     | ReadRefused
-    | HandedOver
-    | HandOverRefused
+    | LeadershipTransferred
+    | TransferRefused
     | MembersChanged
     | ChangeRefused
     | RoleChanged

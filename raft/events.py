@@ -42,7 +42,7 @@ class Proposed(Struct, frozen=True, gc=False):
     proposals: tuple[Proposal, ...]
 
 
-class HandOver(Struct, frozen=True, gc=False):
+class TransferLeadership(Struct, frozen=True, gc=False):
     """Call `id` requests a leadership transfer to voter `to`, or to the first voter that is ready."""
 
     now_ns: int
@@ -157,7 +157,7 @@ Event = (
     Tick
     | Received
     | Proposed
-    | HandOver
+    | TransferLeadership
     | ChangeMembers
     | PeerGone
     | ReadRequested

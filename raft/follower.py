@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from raft.effects import Role
 from raft.errors import ProtocolViolation
-from raft.messages import CONFIGURATION, UNANSWERED, UNREADABLE, Append, AppendReply, Entry, decode_configuration
+from raft.messages import CONFIGURATION, NO_REPLY, DECODE_ERRORS, Append, AppendReply, Entry, decode_configuration
 from raft.replication import commit
 from raft.state import State
 
 
-def check(message: Append) -> None:
+def check_append(message: Append) -> None:
     """Raise ProtocolViolation if the Append is malformed. Called before any state changes."""
     entries = message.entries
     if message.term < 1 or message.prev_term > message.term:
@@ -34,46 +34,48 @@ def check(message: Append) -> None:
     for entry in [entry for entry in entries if entry.kind == CONFIGURATION]:
         try:
             decode_configuration(entry.data)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise ProtocolViolation(f"an Append with an undecodable configuration: {error}", first=first) from None
 
 
 def on_append(state: State, sender: str, message: Append) -> None:
     """Handle an Append from the current or an earlier term. The caller has already adopted any later term."""
     if message.term < state.term:
-        state.send(sender, _refusal(state, message, 0, state.log.last_index + 1))  # tells a deposed leader the new term
+        state.send(
+            sender, _rejection(state, message, 0, state.log.last_index + 1)
+        )  # tells a deposed leader the new term
         return
     follow(state, sender, message.term)
     if message.prev_index < state.log.base_index:
-        message = _behind_base(state, message)
+        message = _trim_compacted(state, message)
     if not state.log.matches(message.prev_index, message.prev_term):
-        state.send(sender, _conflict(state, message))
+        state.send(sender, _conflict_reply(state, message))
         return
     last = message.prev_index + len(message.entries)
     if message.entries:
-        _take(state, message.entries)
+        _append_entries(state, message.entries)
         match = last
     else:
-        match = min(last, state.durability.index)
+        match = min(last, state.unstable.index)
     # Entries are acknowledged only once they are durable. A heartbeat is answered at once with what is already durable,
     # so that a slow disk does not look like a lost follower.
-    if message.sequence != UNANSWERED:
-        reply = AppendReply(state.term, True, match, 0, 0, message.sequence, *_times(state, message))
-        state.send(sender, reply, after_persist=match > state.durability.index)
+    if message.sequence != NO_REPLY:
+        reply = AppendReply(state.term, True, match, 0, 0, message.sequence, *_timing_fields(state, message))
+        state.send(sender, reply, after_persist=match > state.unstable.index)
     if min(message.commit_index, last) > state.commit_index:
         commit(state, min(message.commit_index, last))
 
 
 def follow(state: State, sender: str, term: int) -> None:
     """Record contact from the current term's leader (§5.2). Raises ProtocolViolation for a second leader."""
-    if state.leads or state.leader not in (None, sender):
+    if state.is_leader or state.leader not in (None, sender):
         raise ProtocolViolation("a second leader in one term", term=term, sender=sender, leader=state.leader)
     if state.role is not Role.FOLLOWER or state.leader is None:
         state.become(Role.FOLLOWER, sender, f"{sender} leads this term")
-    state.heard_leader(sender)
+    state.on_leader_contact(sender)
 
 
-def _behind_base(state: State, message: Append) -> Append:
+def _trim_compacted(state: State, message: Append) -> Append:
     """Return the Append without the entries that are compacted here. They are committed, so they match (§7)."""
     base = state.log.base
     last = message.prev_index + len(message.entries)
@@ -86,7 +88,7 @@ def _behind_base(state: State, message: Append) -> Append:
     return Append(message.term, base.index, base.term, message.commit_index, message.sequence, entries, message.sent_ns)
 
 
-def _take(state: State, entries: tuple[Entry, ...]) -> None:
+def _append_entries(state: State, entries: tuple[Entry, ...]) -> None:
     """Append the new entries, truncating the local log only from the first real conflict."""
     log = state.log
     end = entries[-1]
@@ -106,20 +108,20 @@ def _take(state: State, entries: tuple[Entry, ...]) -> None:
     state.append(entries[offset:])
 
 
-def _conflict(state: State, message: Append) -> AppendReply:
+def _conflict_reply(state: State, message: Append) -> AppendReply:
     """Return a rejection whose hint is the first index of the conflicting term, or the end of the log (§5.3)."""
     log = state.log
     if message.prev_index > log.last_index:
-        return _refusal(state, message, 0, log.last_index + 1)
+        return _rejection(state, message, 0, log.last_index + 1)
     term = log.term_at(message.prev_index)
-    return _refusal(state, message, term, log.first_index_of_term(message.prev_index))
+    return _rejection(state, message, term, log.first_index_of_term(message.prev_index))
 
 
-def _refusal(state: State, message: Append, hint_term: int, hint_index: int) -> AppendReply:
-    times = _times(state, message)
+def _rejection(state: State, message: Append, hint_term: int, hint_index: int) -> AppendReply:
+    times = _timing_fields(state, message)
     return AppendReply(state.term, False, message.prev_index, hint_term, hint_index, message.sequence, *times)
 
 
-def _times(state: State, message: Append) -> tuple[int, int, int]:
+def _timing_fields(state: State, message: Append) -> tuple[int, int, int]:
     """Return the timing fields of a heartbeat reply: echoed send time, election timeout and write latency."""
     return (message.sent_ns, state.timeout_ns, state.write_ns) if message.sent_ns else (0, 0, 0)

@@ -9,18 +9,18 @@ Invariants:
 
 from __future__ import annotations
 
-from raft.configuration import Standing
+from raft.configuration import MemberRole
 from raft.effects import Role
 from raft.messages import (
     CONFIGURATION,
-    UNREADABLE,
+    DECODE_ERRORS,
     Admission,
     AppendReply,
     Configuration,
     Entry,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     JoinRequest,
     decode_configuration,
     encode_configuration,
@@ -32,59 +32,63 @@ FIRST_TERM = 1
 FIRST_GENERATION = 1
 
 
-class Foundings:
+class Bootstrap:
     """Send and handle bootstrap and join messages."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._stores: dict[str, str] = {}
-        self._formed: dict[str, bool] = {}
-        self._holders: dict[str, bool] | None = None
-        self._ask_at_ns = state.now_ns
+        self._empty_stores: dict[str, str] = {}
+        self._bootstrapped_peers: dict[str, bool] = {}
+        self._acked_stores: dict[str, bool] | None = None
+        self._retry_at_ns = state.now_ns
 
     @property
-    def ask_deadline_ns(self) -> int:
+    def retry_deadline_ns(self) -> int:
         """When to send the next requests. Never, once a configuration lists or has retired this store."""
         state = self._state
-        if state.votes:
+        if state.is_voter:
             return NEVER_NS
         configuration = state.configuration
         if configuration is None:
-            return self._ask_at_ns
-        if state.standing is not Standing.OUTSIDE or state.config.store_id in configuration.retired:
+            return self._retry_at_ns
+        if state.member_role is not MemberRole.OUTSIDE or state.config.store_id in configuration.retired:
             return NEVER_NS
-        return self._ask_at_ns
+        return self._retry_at_ns
 
     @property
     def joining(self) -> bool:
         """Whether this replica has found an existing cluster and is waiting to be added."""
         state = self._state
-        return state.standing is Standing.OUTSIDE or (state.standing is Standing.EMPTY and bool(self._formed))
+        return state.member_role is MemberRole.OUTSIDE or (
+            state.member_role is MemberRole.EMPTY and bool(self._bootstrapped_peers)
+        )
 
-    def ask(self) -> None:
+    def send_requests(self) -> None:
         """Send a join request to each peer known to be in a cluster, and a bootstrap request to the others."""
         state = self._state
-        self._ask_at_ns = state.now_ns + state.config.beat_ns
+        self._retry_at_ns = state.now_ns + state.config.heartbeat_interval_ns
         store = state.config.store_id
-        for peer in dict.fromkeys((*state.peers, *self._formed)):
-            joins = state.configuration is not None or peer in self._formed or not state.config.founds
-            state.send(peer, JoinRequest(store) if joins else FoundingQuestion(store))
-        self._found_if_all_are_empty()
+        for peer in dict.fromkeys((*state.peers, *self._bootstrapped_peers)):
+            joins = (
+                state.configuration is not None or peer in self._bootstrapped_peers or not state.config.may_bootstrap
+            )
+            state.send(peer, JoinRequest(store) if joins else BootstrapRequest(store))
+        self._bootstrap_if_all_empty()
 
-    def on_question(self, sender: str, question: FoundingQuestion | JoinRequest) -> bool:
+    def on_request(self, sender: str, request: BootstrapRequest | JoinRequest) -> bool:
         """Reply to a peer without a log, and return whether the leader should consider adding it."""
         state = self._state
-        store, configuration = question.store_id, state.configuration
+        store, configuration = request.store_id, state.configuration
         if configuration is None:
-            state.send(sender, FoundingAnswer(state.config.store_id, state.config.founds, store))
+            state.send(sender, BootstrapResponse(state.config.store_id, state.config.may_bootstrap, store))
             return False
         if state.members.get(sender) == store:
             state.send(sender, self._first_entry_for(sender, store) or Admission(store))
             return False
-        state.send(sender, FoundingAnswer(state.config.store_id, False, store, state.leader))
-        return isinstance(question, JoinRequest)
+        state.send(sender, BootstrapResponse(state.config.store_id, False, store, state.leader))
+        return isinstance(request, JoinRequest)
 
-    def on_answer(self, sender: str, answer: FoundingAnswer) -> None:
+    def on_response(self, sender: str, response: BootstrapResponse) -> None:
         """Record whether a peer is empty. A non-empty peer blocks bootstrap.
 
         An "empty" response counts only if it is addressed to the current store. One addressed to a previous store may
@@ -93,77 +97,77 @@ class Foundings:
         state = self._state
         if state.configuration is not None:
             return
-        if answer.empty:
-            if answer.asker != state.config.store_id:
+        if response.empty:
+            if response.requester != state.config.store_id:
                 return
-            self._formed.pop(sender, None)
-            self._stores[sender] = answer.store_id
-            self._found_if_all_are_empty()
+            self._bootstrapped_peers.pop(sender, None)
+            self._empty_stores[sender] = response.store_id
+            self._bootstrap_if_all_empty()
         else:
-            self._stores.pop(sender, None)
-            self._formed[sender] = True
-            if answer.leader not in (None, state.id):
-                self._formed[answer.leader] = True
+            self._empty_stores.pop(sender, None)
+            self._bootstrapped_peers[sender] = True
+            if response.leader not in (None, state.id):
+                self._bootstrapped_peers[response.leader] = True
 
-    def on_stranger(self, sender: str) -> None:
+    def on_unknown_sender(self, sender: str) -> None:
         """Record that an unknown sender has a log, so a cluster exists and can be joined through it."""
-        self._stores.pop(sender, None)
-        self._formed[sender] = True
+        self._empty_stores.pop(sender, None)
+        self._bootstrapped_peers[sender] = True
 
     def on_admission(self, admission: Admission) -> None:
         """Start accepting entries and snapshots, because a configuration lists this store."""
         if admission.store_id == self._state.config.store_id:
             self._state.invite()
 
-    def on_offer(self, sender: str, offer: Founding) -> None:
+    def on_first_entry(self, sender: str, message: BootstrapEntry) -> None:
         """Accept entry 1 if the log is empty and the entry lists this store. Acknowledge it once it is durable."""
         state = self._state
         if state.configuration is None:
-            if not self._is_for_us(sender, offer.entry):
+            if not self._is_for_us(sender, message.entry):
                 return
-            self._adopt(offer.entry)
-        elif state.log.first_index > 1 or state.log.entry(1) != offer.entry:
+            self._adopt(message.entry)
+        elif state.log.first_index > 1 or state.log.entry(1) != message.entry:
             return
         state.send(sender, AppendReply(FIRST_TERM, True, 1, 0, 0, 0), after_persist=True)
 
-    def on_holder(self, store: str) -> bool:
+    def on_first_entry_ack(self, store: str) -> bool:
         """Record that `store` has entry 1, and return whether the bootstrapping replica should campaign now.
 
         Once a majority can vote, the first election need not wait for a timeout.
         """
         state = self._state
-        if self._holders is None or state.durability.index < 1:
+        if self._acked_stores is None or state.unstable.index < 1:
             return False
-        self._holders[store] = True
-        if not jointly_won(state.halves, self._holders):
+        self._acked_stores[store] = True
+        if not jointly_won(state.halves, self._acked_stores):
             return False
-        self._holders = None
+        self._acked_stores = None
         return state.role is Role.FOLLOWER and state.leader is None and state.term == FIRST_TERM
 
-    def _first_entry_for(self, sender: str, store: str) -> Founding | None:
+    def _first_entry_for(self, sender: str, store: str) -> BootstrapEntry | None:
         """Return a message with entry 1, if it is still in the log and lists this store."""
         log = self._state.log
         if log.first_index > 1 or not len(log):
             return None
         entry = log.entry(1)
-        return Founding(entry) if decode_configuration(entry.data).voters.get(sender) == store else None
+        return BootstrapEntry(entry) if decode_configuration(entry.data).voters.get(sender) == store else None
 
-    def _found_if_all_are_empty(self) -> None:
+    def _bootstrap_if_all_empty(self) -> None:
         state = self._state
         peers = state.config.peers
-        if state.configuration is not None or not state.config.founds:
+        if state.configuration is not None or not state.config.may_bootstrap:
             return
-        if state.id != peers[0] or len(self._stores) < len(peers) - 1:
+        if state.id != peers[0] or len(self._empty_stores) < len(peers) - 1:
             return
-        stores = {**self._stores, state.id: state.config.store_id}
+        stores = {**self._empty_stores, state.id: state.config.store_id}
         voters = {peer: stores[peer] for peer in peers}
-        identity = state.dice.token(16).hex()
+        identity = state.rng.token(16).hex()
         configuration = Configuration(identity, FIRST_GENERATION, voters, lease_ns=state.config.lease_ns)
         entry = Entry(FIRST_TERM, 1, CONFIGURATION, encode_configuration(configuration))
         self._adopt(entry)
-        self._holders = {}
+        self._acked_stores = {}
         for peer in state.peers:
-            state.send(peer, Founding(entry), after_persist=True)
+            state.send(peer, BootstrapEntry(entry), after_persist=True)
 
     def _adopt(self, entry: Entry) -> None:
         state = self._state
@@ -175,7 +179,7 @@ class Foundings:
             return False
         try:
             configuration = decode_configuration(entry.data)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return False
         ours = configuration.voters.get(self._state.id)
         return sender in configuration.voters and ours == self._state.config.store_id

@@ -5,7 +5,7 @@ from raft.errors import ProtocolViolation
 from raft.events import ChunkTaken, SnapshotReceived
 from raft.follower import follow
 from raft.messages import AppendReply, SnapshotChunk, SnapshotReply
-from raft.refetch import take_back, wanted
+from raft.refetch import restore_refetched, needs_refetch
 from raft.replication import commit
 from raft.state import State
 
@@ -25,7 +25,9 @@ def on_chunk(state: State, sender: str, chunk: SnapshotChunk) -> None:
         state.send(sender, SnapshotReply(state.term, chunk.snapshot, 0))  # tells a deposed leader the new term
         return
     follow(state, sender, chunk.term)
-    if wanted(state, chunk.snapshot.index) or not _is_here(state, chunk.snapshot.index, chunk.snapshot.term):
+    if needs_refetch(state, chunk.snapshot.index) or not _commit_if_present(
+        state, chunk.snapshot.index, chunk.snapshot.term
+    ):
         state.effects.append(TakeChunk(chunk))
 
 
@@ -35,24 +37,24 @@ def on_chunk_taken(state: State, event: ChunkTaken) -> None:
         state.send(state.leader, SnapshotReply(state.term, event.snapshot, event.offset))
 
 
-def on_received(state: State, event: SnapshotReceived) -> bool:
+def on_snapshot_received(state: State, event: SnapshotReceived) -> bool:
     """Install a fully received snapshot if it is still needed, and return whether it replaced the state.
 
     The snapshot covers only committed entries, so it is valid even if the leader has changed.
     """
     snapshot = event.snapshot
-    if take_back(state, snapshot):
+    if restore_refetched(state, snapshot):
         return True
-    if _is_here(state, snapshot.index, snapshot.term):
+    if _commit_if_present(state, snapshot.index, snapshot.term):
         return False
-    assert not state.leads, "a leader holds every committed entry (Leader Completeness)"
+    assert not state.is_leader, "a leader holds every committed entry (Leader Completeness)"
     state.become(Role.FOLLOWER, state.leader if state.role is Role.FOLLOWER else None, "a snapshot was installed")
     state.replace_log(snapshot)
     _acknowledge(state, snapshot.index)
     return True
 
 
-def _is_here(state: State, index: int, term: int) -> bool:
+def _commit_if_present(state: State, index: int, term: int) -> bool:
     """If the log already contains the snapshot's last entry, commit and acknowledge it and return True."""
     if index > state.commit_index:
         if not state.log.matches(index, term):
@@ -66,4 +68,4 @@ def _acknowledge(state: State, index: int) -> None:
     """Acknowledge the committed `index`. By Leader Completeness, the leader's log matches up to there."""
     if state.role is Role.FOLLOWER and state.leader is not None:
         reply = AppendReply(state.term, True, index, 0, 0, 0)
-        state.send(state.leader, reply, after_persist=index > state.durability.index)
+        state.send(state.leader, reply, after_persist=index > state.unstable.index)

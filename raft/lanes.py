@@ -7,7 +7,7 @@ from typing import Any
 from raft.protocols import Clock, Threads
 
 
-class LaneName(StrEnum):
+class JobQueue(StrEnum):
     """The background threads for jobs.
 
     - OWN: Writes local snapshots and deletes obsolete files.
@@ -23,13 +23,13 @@ class LaneName(StrEnum):
 class Job:
     """Blocking work for a background thread. `callback` then gets the job, with `result` or `error`, on the loop."""
 
-    def __init__(self, lane: LaneName, work: Callable[[], Any], then: Callable[[Job], None]) -> None:
-        self.lane = lane
-        self.then = then
+    def __init__(self, queue: JobQueue, work: Callable[[], Any], callback: Callable[[Job], None]) -> None:
+        self.queue = queue
+        self.callback = callback
         self._work = work
         self.result: Any = None
         self.error: BaseException | None = None
-        self.took_ns = 0
+        self.duration_ns = 0
 
     def run(self, clock: Clock) -> None:
         """Run the work and record its result or exception. Never raises."""
@@ -38,18 +38,18 @@ class Job:
             self.result = self._work()
         except BaseException as error:
             self.error = error
-        self.took_ns = clock.now_ns() - started
+        self.duration_ns = clock.now_ns() - started
 
 
-class Lane:
+class JobThread:
     """A thread that runs jobs in order. It calls `done` after each job and `on_exit` once after `stop`."""
 
     def __init__(
-        self, name: LaneName, clock: Clock, threads: Threads, done: Callable[[Job], None], ended: Callable[[], None]
+        self, name: JobQueue, clock: Clock, threads: Threads, done: Callable[[Job], None], on_exit: Callable[[], None]
     ) -> None:
         self._clock = clock
         self._done = done
-        self._thread = threads.worker(f"raft-state-{name}", self._work, ended)
+        self._thread = threads.worker(f"raft-state-{name}", self._work, on_exit)
 
     def start(self) -> None:
         """Start the thread."""

@@ -21,10 +21,10 @@ ENTRY_OVERHEAD_BYTES = 24
 HASH_START = 0x5343_4552_5259_0001
 """The prefix hash of the empty log."""
 
-WHOLE = Base(0, 0, HASH_START)
+EMPTY_BASE = Base(0, 0, HASH_START)
 """The base of a log that was never compacted."""
 
-MARK_EVERY = 64
+HASH_SAMPLE_INTERVAL = 64
 """For long batches the trace records hashes only at multiples of this index."""
 
 _MASK64 = (1 << 64) - 1
@@ -56,7 +56,7 @@ class Log:
         last_index: Index of the newest entry; 0 if there never was one.
     """
 
-    def __init__(self, entries: Sequence[Entry] = (), base: Base = WHOLE) -> None:
+    def __init__(self, entries: Sequence[Entry] = (), base: Base = EMPTY_BASE) -> None:
         self.base_index = self.last_index = base.index
         self._base_term = base.term
         self._entries: list[Entry] = []
@@ -121,7 +121,7 @@ class Log:
         """Bytes of the entries after `after` up to and including `upto`."""
         return self._ends[upto - self.base_index] - self._ends[after - self.base_index]
 
-    def fitting(self, after: int, bytes_max: int) -> int:
+    def last_fitting_index(self, after: int, bytes_max: int) -> int:
         """Return the last index such that the entries after `after` fit in `bytes_max`, taking at least one entry."""
         offset = after - self.base_index
         fits = bisect_right(self._ends, self._ends[offset] + bytes_max) - 1
@@ -190,10 +190,10 @@ class Log:
         self._base_term = base.term
         self._entries, self._hashes, self._ends = [], [base.prefix_hash], [0]
 
-    def marks(self, first: int, last: int) -> tuple[tuple[int, int], ...]:
+    def sample_hashes(self, first: int, last: int) -> tuple[tuple[int, int], ...]:
         """Return (index, prefix hash) pairs for the trace: all of a short range, else every 64th and `last`."""
         hashes, base = self._hashes, self.base_index
         if last - first < 8:
             return tuple(zip(range(first, last + 1), hashes[first - base : last + 1 - base], strict=True))
-        indexes = [*range(first + (-first) % MARK_EVERY, last, MARK_EVERY), last]
+        indexes = [*range(first + (-first) % HASH_SAMPLE_INTERVAL, last, HASH_SAMPLE_INTERVAL), last]
         return tuple([(index, hashes[index - base]) for index in indexes])

@@ -23,12 +23,12 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.changes import QUORUM_AT_RISK, RemoveMember, begun, no_such_member, reached, refusal
+from raft.changes import QUORUM_AT_RISK, RemoveMember, begin_change, no_such_member, is_satisfied, check_change
 from raft.configuration import leave_joint, promote, replace_store
 from raft.effects import ChangeRefused, MembersChanged, Role
 from raft.events import ChangeMembers
 from raft.messages import Configuration
-from raft.progress import Pace
+from raft.progress import ProgressState
 from raft.replication import Replication
 from raft.state import State
 
@@ -38,7 +38,7 @@ LAG_ENTRIES_MAX = 1024
 """A learner counts as caught up only if it is at most this many entries behind."""
 
 
-class _Asking(Struct):
+class _JoinAttempt(Struct):
     """A store's uninterrupted series of join requests: the times of the first and the last."""
 
     store: str
@@ -46,12 +46,12 @@ class _Asking(Struct):
     last_ns: int
 
 
-class _Round(Struct):
+class _CatchUpRound(Struct):
     """A round in which a learner replicates up to `end`, the last index when it started (dissertation §4.2.1)."""
 
     store: str
     end: int
-    began_ns: int
+    started_ns: int
 
 
 class Membership:
@@ -60,106 +60,106 @@ class Membership:
     def __init__(self, state: State, replication: Replication) -> None:
         self._state = state
         self._replication = replication
-        self._asking: dict[str, _Asking] = {}
-        self._rounds: dict[str, _Round] = {}
+        self._joining: dict[str, _JoinAttempt] = {}
+        self._rounds: dict[str, _CatchUpRound] = {}
         self._changes: list[ChangeMembers] = []
 
     def start(self) -> None:
         """Reset all state after winning an election."""
-        self._asking, self._rounds, self._changes = {}, {}, []
+        self._joining, self._rounds, self._changes = {}, {}, []
 
     def request(self, event: ChangeMembers) -> None:
         """Queue an operator's change. It starts once the earlier ones are done."""
         state = self._state
         configuration = state.configuration
-        if not state.leads or configuration is None:
+        if not state.is_leader or configuration is None:
             state.effects.append(ChangeRefused(event.id, "not-leader", state.leader))
-        elif isinstance(event.change, RemoveMember) and reached(configuration, event.change):
-            refused = no_such_member(event.change)
-            state.effects.append(ChangeRefused(event.id, refused.code, state.leader, refused.why))
+        elif isinstance(event.change, RemoveMember) and is_satisfied(configuration, event.change):
+            rejection = no_such_member(event.change)
+            state.effects.append(ChangeRefused(event.id, rejection.code, state.leader, rejection.message))
         else:
             self._changes.append(event)
 
-    def asked(self, sender: str, store: str) -> None:
+    def on_join_request(self, sender: str, store: str) -> None:
         """Record a join request from a store that is not in the configuration."""
         state = self._state
         configuration = state.configuration
-        if not state.leads or configuration is None:
+        if not state.is_leader or configuration is None:
             return
         if sender not in state.members and sender not in configuration.addresses:
             return  # an unknown replica id must be added by an operator first
-        known, now_ns = self._asking.get(sender), state.now_ns
+        known, now_ns = self._joining.get(sender), state.now_ns
         if known is None or known.store != store or now_ns - known.last_ns > state.timeout_ns:
-            self._asking[sender] = known = _Asking(store, now_ns, now_ns)
+            self._joining[sender] = known = _JoinAttempt(store, now_ns, now_ns)
         known.last_ns = now_ns
 
     def advance(self) -> None:
         """Start the next configuration change if one is due. Called after every leader step."""
         state = self._state
-        if state.settled and not self._asking and not self._changes:
+        if state.configuration_settled and not self._joining and not self._changes:
             return
         configuration = state.configuration
         assert configuration is not None, "a leader has a configuration"
         timeout_ns = state.timeout_ns
-        self._asking = {name: one for name, one in self._asking.items() if state.now_ns - one.last_ns <= timeout_ns}
-        self._measure(configuration)
+        self._joining = {name: one for name, one in self._joining.items() if state.now_ns - one.last_ns <= timeout_ns}
+        self._update_rounds(configuration)
         committed = state.configurations.index <= state.commit_index
         if not committed or state.log.term_at(state.commit_index) != state.term:
             return
         if configuration.outgoing:
             if configuration.autoleave:
                 self._replication.reconfigure(leave_joint(configuration))
-        elif self._take_up(configuration):
+        elif self._start_next_change(configuration):
             pass  # an operator's change takes priority
-        elif not state.votes:
-            self._replication.beat()  # announces the commit, so that followers need not wait for the next leader
+        elif not state.is_voter:
+            self._replication.heartbeat()  # announces the commit, so that followers need not wait for the next leader
             state.become(Role.FOLLOWER, None, "the new configuration, now committed, is without this leader (§4.2.2)")
-        elif (wanted := self._replacement(configuration)) is not None:
-            self._replication.reconfigure(replace_store(configuration, *wanted))
-        elif (learner := self._caught_up(configuration)) is not None:
+        elif (replacement := self._next_replacement(configuration)) is not None:
+            self._replication.reconfigure(replace_store(configuration, *replacement))
+        elif (learner := self._caught_up_learner(configuration)) is not None:
             self._replication.reconfigure(promote(configuration, learner))
         elif configuration.lease_ns != state.config.lease_ns:
             self._replication.reconfigure(replace(configuration, lease_ns=state.config.lease_ns))
-        if state.leads:
+        if state.is_leader:
             self._replication.advance_commit()  # the leader's own disk may satisfy the new quorum
 
-    def _take_up(self, configuration: Configuration) -> bool:
+    def _start_next_change(self, configuration: Configuration) -> bool:
         """Complete or reject queued changes until one can be started, and return whether one was started."""
         state = self._state
-        if self._changes and self._awaits_answers():
+        if self._changes and self._awaits_first_replies():
             return False
         while self._changes:
             event = self._changes[0]
-            if not reached(configuration, event.change):
-                refused = refusal(configuration, event.change, self._answers)
-                if refused is None:
-                    self._replication.reconfigure(begun(configuration, event.change))
+            if not is_satisfied(configuration, event.change):
+                rejection = check_change(configuration, event.change, self._is_active)
+                if rejection is None:
+                    self._replication.reconfigure(begin_change(configuration, event.change))
                     return True
                 waited_ns = state.now_ns - event.now_ns
-                if refused.code == QUORUM_AT_RISK and waited_ns < SLOW_TIMEOUTS * state.timeout_ns:
+                if rejection.code == QUORUM_AT_RISK and waited_ns < SLOW_TIMEOUTS * state.timeout_ns:
                     return False
-                state.effects.append(ChangeRefused(event.id, refused.code, state.leader, refused.why))
+                state.effects.append(ChangeRefused(event.id, rejection.code, state.leader, rejection.message))
             else:
                 state.effects.append(MembersChanged(event.id, state.configurations.index))
             self._changes.pop(0)
         return False
 
-    def _awaits_answers(self) -> bool:
+    def _awaits_first_replies(self) -> bool:
         """Return whether a follower has not yet replied to this new leader and still has time to.
 
         Until then a dead replica looks active, and a removal could wrongly count on it.
         """
         since_ns = self._state.now_ns - self._state.timeout_ns
-        return any(one.heard_ns == one.began_ns >= since_ns for one in self._state.progress.values())
+        return any(one.heard_ns == one.started_ns >= since_ns for one in self._state.progress.values())
 
-    def _answers(self, replica: str) -> bool:
+    def _is_active(self, replica: str) -> bool:
         """Return whether the replica's current store was heard from within the election timeout."""
         state = self._state
         progress = state.progress.get(replica)
         since_ns = state.now_ns - state.timeout_ns
         return replica == state.id or (progress is not None and progress.heard_ns >= since_ns)
 
-    def _replacement(self, configuration: Configuration) -> tuple[str, str] | None:
+    def _next_replacement(self, configuration: Configuration) -> tuple[str, str] | None:
         """Return (replica, new store) for the first store that should be replaced or added.
 
         The new store must have sent requests for a whole election timeout, so that a delayed message cannot add a store
@@ -167,17 +167,17 @@ class Membership:
         id do not keep replacing each other.
         """
         state, timeout_ns = self._state, self._state.timeout_ns
-        for replica, asking in sorted(self._asking.items()):
+        for replica, attempt in sorted(self._joining.items()):
             progress = state.progress.get(replica)
-            if asking.store in configuration.retired or (progress is not None and progress.store == asking.store):
-                del self._asking[replica]
-            elif asking.last_ns - asking.since_ns >= timeout_ns and (
+            if attempt.store in configuration.retired or (progress is not None and progress.store == attempt.store):
+                del self._joining[replica]
+            elif attempt.last_ns - attempt.since_ns >= timeout_ns and (
                 progress is None or state.now_ns - progress.heard_ns > timeout_ns
             ):
-                return replica, asking.store
+                return replica, attempt.store
         return None
 
-    def _measure(self, configuration: Configuration) -> None:
+    def _update_rounds(self, configuration: Configuration) -> None:
         """Start a new catch-up round for each learner that has none, or that finished the last one too slowly."""
         state = self._state
         for replica in configuration.learners:
@@ -186,12 +186,12 @@ class Membership:
                 continue
             stale = known is None or known.store != progress.store
             if stale or (known is not None and progress.match >= known.end and not self._in_time(known)):
-                self._rounds[replica] = _Round(progress.store, state.log.last_index, state.now_ns)
+                self._rounds[replica] = _CatchUpRound(progress.store, state.log.last_index, state.now_ns)
 
-    def _in_time(self, known: _Round) -> bool:
-        return self._state.now_ns - known.began_ns <= self._state.timeout_ns
+    def _in_time(self, known: _CatchUpRound) -> bool:
+        return self._state.now_ns - known.started_ns <= self._state.timeout_ns
 
-    def _caught_up(self, configuration: Configuration) -> str | None:
+    def _caught_up_learner(self, configuration: Configuration) -> str | None:
         """Return a learner that finished a round within an election timeout and is close to the end of the log."""
         state = self._state
         for replica in sorted(configuration.learners):
@@ -200,6 +200,6 @@ class Membership:
                 continue
             if progress.match < known.end or not self._in_time(known):
                 continue
-            if progress.pace is Pace.REPLICATE and state.log.last_index - progress.match <= LAG_ENTRIES_MAX:
+            if progress.state is ProgressState.REPLICATE and state.log.last_index - progress.match <= LAG_ENTRIES_MAX:
                 return replica
         return None

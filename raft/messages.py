@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """Exceptions raised when decoding malformed bytes. Invalid UTF-8 and deep nesting do not raise `DecodeError`."""
 
 Term = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -99,7 +99,7 @@ class Base(Struct, frozen=True, gc=False, array_like=True):
     prefix_hash: Annotated[int, Meta(ge=0)]
 
 
-UNANSWERED = -1
+NO_REPLY = -1
 """The `sequence` of an Append that only announces a commit. Followers do not reply unless they reject it."""
 
 
@@ -154,7 +154,7 @@ class VoteRequest(Struct, frozen=True, gc=False, array_like=True, tag=3):
     pre: bool
     transfer: bool
     sent_ns: int = 0
-    lot: int = 0
+    tiebreak: int = 0
 
 
 class VoteReply(Struct, frozen=True, gc=False, array_like=True, tag=4):
@@ -166,13 +166,13 @@ class VoteReply(Struct, frozen=True, gc=False, array_like=True, tag=4):
     sent_ns: int = 0
 
 
-class FoundingQuestion(Struct, frozen=True, gc=False, array_like=True, tag=5):
+class BootstrapRequest(Struct, frozen=True, gc=False, array_like=True, tag=5):
     """An empty replica asks an initial peer whether it is empty too."""
 
     store_id: StoreId
 
 
-class FoundingAnswer(Struct, frozen=True, gc=False, array_like=True, tag=6):
+class BootstrapResponse(Struct, frozen=True, gc=False, array_like=True, tag=6):
     """The sender's store id and whether it is empty. `requester` is the store id from the request.
 
     `leader` is the sender's leader, so that the requester knows where to send its join request.
@@ -180,11 +180,11 @@ class FoundingAnswer(Struct, frozen=True, gc=False, array_like=True, tag=6):
 
     store_id: StoreId
     empty: bool
-    asker: StoreId
+    requester: StoreId
     leader: str | None = None
 
 
-class Founding(Struct, frozen=True, gc=False, array_like=True, tag=7):
+class BootstrapEntry(Struct, frozen=True, gc=False, array_like=True, tag=7):
     """Entry 1, sent to an empty replica whose store it lists. The response is an `AppendReply`."""
 
     entry: Entry
@@ -287,7 +287,7 @@ class DigestReport(Struct, frozen=True, gc=False, array_like=True, tag=13):
 
     index: Index
     digest: Digest
-    asks: bool
+    wants_reply: bool
 
 
 class RefetchRequest(Struct, frozen=True, gc=False, array_like=True, tag=14):
@@ -297,14 +297,14 @@ class RefetchRequest(Struct, frozen=True, gc=False, array_like=True, tag=14):
     after: Index
 
 
-class ReadQuestion(Struct, frozen=True, gc=False, array_like=True, tag=15):
+class ReadIndexRequest(Struct, frozen=True, gc=False, array_like=True, tag=15):
     """A follower's request to the leader of `term` for a read index (dissertation §6.4)."""
 
     term: Term
     number: int
 
 
-class ReadAnswer(Struct, frozen=True, gc=False, array_like=True, tag=16):
+class ReadIndexResponse(Struct, frozen=True, gc=False, array_like=True, tag=16):
     """The read index for request `number` and all earlier requests."""
 
     term: Term
@@ -317,9 +317,9 @@ Message = (
     | AppendReply
     | VoteRequest
     | VoteReply
-    | FoundingQuestion
-    | FoundingAnswer
-    | Founding
+    | BootstrapRequest
+    | BootstrapResponse
+    | BootstrapEntry
     | SnapshotChunk
     | SnapshotReply
     | JoinRequest
@@ -327,8 +327,8 @@ Message = (
     | TimeoutNow
     | DigestReport
     | RefetchRequest
-    | ReadQuestion
-    | ReadAnswer
+    | ReadIndexRequest
+    | ReadIndexResponse
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -17,12 +17,12 @@ from raft.effects import (
     Split,
     TimeoutChanged,
     VoteCast,
-    Waits,
+    TimeoutKind,
 )
 from raft.errors import ProtocolViolation
 from raft.messages import Configuration, Entry, Message, Snapshot
 from raft.protocols import Observer
-from raft.writer import Written
+from raft.writer import WriteResult
 
 SLOW_NS = 20_000_000
 """Writes slower than this get their own trace event."""
@@ -33,7 +33,7 @@ def hex_hash(value: int) -> str:
     return f"{value:016x}"
 
 
-class Reporter:
+class Tracer:
     """Turn one replica's effects into trace events."""
 
     def __init__(self, observer: Observer, core: Core) -> None:
@@ -60,10 +60,10 @@ class Reporter:
     def _recovered_log(self) -> None:
         """Trace the recovered log and the index of its snapshot, if any."""
         log, last = self._core.log, self._core.last_index
-        marks = dict(log.marks(min(log.first_index, last), last))
-        begins: dict[str, int] = {}
+        marks = dict(log.sample_hashes(min(log.first_index, last), last))
+        snapshot_field: dict[str, int] = {}
         if self._core.snapshot is not None:
-            begins["snapshot"] = index = self._core.snapshot.index
+            snapshot_field["snapshot"] = index = self._core.snapshot.index
             marks[index] = log.hash_at(index)
         self._emit(
             "append",
@@ -74,7 +74,7 @@ class Reporter:
             ph=hex_hash(log.hash_at(last)),
             marks=_hexes(sorted(marks.items())),
             recovered=True,
-            **begins,
+            **snapshot_field,
         )
 
     def installed(self, effect: Installed) -> None:
@@ -93,7 +93,7 @@ class Reporter:
             snapshot=base.index,
         )
 
-    def snapshot(self, operation: str, snapshot: Snapshot, took_ns: int) -> None:
+    def snapshot(self, operation: str, snapshot: Snapshot, duration_ns: int) -> None:
         """Trace that a snapshot was written or restored."""
         self._emit(
             "disk",
@@ -101,7 +101,7 @@ class Reporter:
             index=snapshot.index,
             ph=hex_hash(snapshot.header.base.prefix_hash),
             bytes=snapshot.size_bytes,
-            us=took_ns // 1000,
+            us=duration_ns // 1000,
         )
 
     def note(self, text: str) -> None:
@@ -132,10 +132,10 @@ class Reporter:
 
     def split(self, effect: Split) -> None:
         """Trace the start or end of a split with no majority."""
-        told = ", ".join(f"{name} {digest}" for name, digest in effect.digests)
+        details = ", ".join(f"{name} {digest}" for name, digest in effect.digests)
         text = (
-            f"no majority has the same state at {effect.index} ({told}): writes are halted"
-            if told
+            f"no majority has the same state at {effect.index} ({details}): writes are halted"
+            if details
             else "writes have resumed"
         )
         self._emit("note", text=text, index=effect.index)
@@ -147,28 +147,28 @@ class Reporter:
     def timeout(self, effect: TimeoutChanged) -> None:
         """Trace a change of an adaptive timeout."""
         ms = effect.timeout_ns // 1_000_000
-        what = "election timeout" if effect.waits is Waits.ELECTION else "disk write timeout"
-        self._emit("note", text=f"{what} {ms} ms: {effect.why}", waits=effect.waits.value, timeout_ms=ms)
+        what = "election timeout" if effect.kind is TimeoutKind.ELECTION else "disk write timeout"
+        self._emit("note", text=f"{what} {ms} ms: {effect.why}", waits=effect.kind.value, timeout_ms=ms)
 
     def slow_disks(self, effect: SlowDisks) -> None:
         """Trace a change in the set of slow disks."""
-        told = slow_disks_told(effect.disks)
+        details = describe_slow_disks(effect.disks)
         self._emit(
-            "note", text=f"{told}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if told else "no disk is slow"
+            "note", text=f"{details}; the fastest takes {effect.best_ns / 1e6:.1f} ms" if details else "no disk is slow"
         )
 
     def configuration(self, effect: Reconfigured) -> None:
         """Trace that a new configuration took effect."""
         members = effect.configuration
-        told = {} if members is None else {
+        details = {} if members is None else {
             "voters": members.voters, "outgoing": members.outgoing, "learners": members.learners,
             "lease_ms": members.lease_ns // 1_000_000,
         }  # fmt: skip
         self._emit(
             "note",
-            text=f"configuration {effect.index}: {describe(members)}",
+            text=f"configuration {effect.index}: {describe_configuration(members)}",
             index=effect.index,
-            **told,
+            **details,
         )
 
     def vote(self, effect: VoteCast) -> None:
@@ -179,7 +179,7 @@ class Reporter:
         """Trace that an invalid message was dropped."""
         self._emit("drop", fr=sender, type=type(message).__name__, why=f"protocol-violation: {violation.message}")
 
-    def disk(self, written: Written) -> None:
+    def disk(self, written: WriteResult) -> None:
         """Trace a write if it was slow or failed."""
         if written.error is None and written.duration_ns < SLOW_NS:
             return
@@ -193,10 +193,10 @@ class Reporter:
         """Trace the totals of the writes since the last call, if there were any."""
         writes = counters.writes
         now = (writes.count, counters.written_bytes, writes.total_ns)
-        count, size, took_ns = (new - old for new, old in zip(now, self._reported, strict=True))
+        count, size, duration_ns = (new - old for new, old in zip(now, self._reported, strict=True))
         if count:
             self._reported = now
-            self._emit("disk", op="total", count=count, bytes=size, us=took_ns // 1000)
+            self._emit("disk", op="total", count=count, bytes=size, us=duration_ns // 1000)
 
     def _range(self, kind: str, term: int, first: int, last: int, marks: tuple[tuple[int, int], ...]) -> None:
         assert marks, "a range is marked"
@@ -213,12 +213,12 @@ class Reporter:
         )
 
 
-def slow_disks_told(disks: tuple[tuple[str, int], ...]) -> str:
+def describe_slow_disks(disks: tuple[tuple[str, int], ...]) -> str:
     """Describe the slow disks for users, or return "" if there are none."""
     return "; ".join([f"the disk of {name} is slow: writes take up to {ns / 1e6:.0f} ms" for name, ns in disks])
 
 
-def describe(configuration: Configuration | None) -> str:
+def describe_configuration(configuration: Configuration | None) -> str:
     """Describe the voters and learners for users, with store ids shortened to four digits."""
     if configuration is None:
         return "none"

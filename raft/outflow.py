@@ -14,7 +14,7 @@ PROPOSAL_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + FRAME_OVERHEAD_BYTES
 """Upper bound on a proposal's disk usage beyond its data, even if it is alone in its frame."""
 
 
-class Outflow:
+class WriteQueue:
     """Batch pending writes, one in flight at a time, and hold back the messages that depend on them.
 
     Invariant: a message marked `after_persist` is sent only when every earlier `Persist` is durable (Figure 2).
@@ -71,18 +71,18 @@ class Outflow:
 
     # -- a full disk -----------------------------------------------------------------------------
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int) -> bool:
         """Return whether `size_bytes` fit on disk in addition to all pending writes."""
         if not self._store.full:
             return True
         return self._waiting_bytes + self._writing_bytes + size_bytes <= self._store.headroom_bytes
 
-    def without_room(self, message: Append) -> Append:
+    def strip_if_full(self, message: Append) -> Append:
         """Return the Append, stripped to a heartbeat if its entries do not fit on disk.
 
         A follower with a full disk then falls behind, but keeps following its leader and can still vote.
         """
-        if not message.entries or self.has_room(
+        if not message.entries or self.has_space(
             sum(len(entry.data) + PROPOSAL_OVERHEAD_BYTES for entry in message.entries)
         ):
             return message

@@ -13,7 +13,7 @@ _MARGIN = 2
 _STEPS = 8
 
 
-class Patience:
+class AdaptiveTimeout:
     """A timeout that adapts between `min_ns` and `max_ns`.
 
     Attributes:
@@ -21,36 +21,36 @@ class Patience:
         grew: Whether the last update increased it.
     """
 
-    def __init__(self, least_ns: int, most_ns: int) -> None:
-        assert 0 < least_ns <= most_ns, "invalid timeout bounds"
-        self.timeout_ns = least_ns
+    def __init__(self, min_ns: int, max_ns: int) -> None:
+        assert 0 < min_ns <= max_ns, "invalid timeout bounds"
+        self.timeout_ns = min_ns
         self.grew = False
-        self._least_ns = least_ns
-        self._most_ns = most_ns
-        self._step_ns = max(1, least_ns // _STEPS)
+        self._min_ns = min_ns
+        self._max_ns = max_ns
+        self._step_ns = max(1, min_ns // _STEPS)
         self._highest_ns = 0
         self._samples = 0
-        self._counted_ns = 0
+        self._last_sample_ns = 0
 
-    def measured(self, took_ns: int, now_ns: int) -> bool:
+    def observe(self, latency_ns: int, now_ns: int) -> bool:
         """Record a latency that the timeout must exceed, and return whether the timeout changed.
 
         At most one sample per `min_ns / 8` counts towards shrinking, because a burst of fast samples says little about
         the future.
         """
-        if self._least_ns == self._most_ns:
+        if self._min_ns == self._max_ns:
             return False
-        wanted_ns = -(-_MARGIN * took_ns // self._step_ns) * self._step_ns
-        if wanted_ns > self.timeout_ns:
-            return self._set(min(wanted_ns, 2 * self.timeout_ns, self._most_ns))
-        if wanted_ns > self._highest_ns:
-            self._highest_ns = wanted_ns
-        if now_ns - self._counted_ns < self._least_ns // _STEPS:
+        target_ns = -(-_MARGIN * latency_ns // self._step_ns) * self._step_ns
+        if target_ns > self.timeout_ns:
+            return self._set(min(target_ns, 2 * self.timeout_ns, self._max_ns))
+        if target_ns > self._highest_ns:
+            self._highest_ns = target_ns
+        if now_ns - self._last_sample_ns < self._min_ns // _STEPS:
             return False
-        self._counted_ns = now_ns
+        self._last_sample_ns = now_ns
         self._samples += 1
         # Shrink by at most half: the leader sends heartbeats at a quarter of the last reported timeout.
-        return self._samples >= SAMPLES and self._set(max(self._highest_ns, self.timeout_ns // 2, self._least_ns))
+        return self._samples >= SAMPLES and self._set(max(self._highest_ns, self.timeout_ns // 2, self._min_ns))
 
     def _set(self, timeout_ns: int) -> bool:
         before, self.timeout_ns = self.timeout_ns, timeout_ns

@@ -14,7 +14,7 @@ from enum import StrEnum
 from raft.messages import SnapshotId
 
 
-class Pace(StrEnum):
+class ProgressState(StrEnum):
     """How the leader replicates to a follower.
 
     - PROBE: The match point is unknown, so one message is sent at a time.
@@ -53,28 +53,28 @@ class Progress:
 
     def __init__(self, next_index: int, now_ns: int, store: str) -> None:
         self.store = store
-        self.pace = Pace.PROBE
+        self.state = ProgressState.PROBE
         self.match = 0
         self.next = next_index
         self.commit_sent = 0
         self.sequence_acked = 0
         self.heard_ns = now_ns
-        self.began_ns = now_ns
+        self.started_ns = now_ns
         self.timeout_ns = 0
         self.write_ns = 0
-        self.probe_waits = False
+        self.probe_sent = False
         self.probed_again = False
         self.inflight_bytes = 0
         self._inflight: deque[tuple[int, int]] = deque()
         self.snapshot: SnapshotId | None = None
         self.chunk_offset: int | None = None
         self.chunk_bytes = 0
-        self.chunk_waits = False
-        self.outrun = 0
+        self.chunk_queued = False
+        self.snapshot_restarts = 0
         self.refetch_ns = 0
-        self.leaves = 0
+        self.removed_index = 0
         self.chunk_sent_ns = 0
-        self.patience_ns = 0
+        self.chunk_timeout_ns = 0
 
     @property
     def inflight_messages(self) -> int:
@@ -83,16 +83,16 @@ class Progress:
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
         """Return whether another message with entries may be sent now."""
-        if self.pace is Pace.SNAPSHOT:
+        if self.state is ProgressState.SNAPSHOT:
             return False
-        if self.pace is Pace.PROBE:
-            return not self.probe_waits
+        if self.state is ProgressState.PROBE:
+            return not self.probe_sent
         return len(self._inflight) < messages_max and self.inflight_bytes < bytes_max
 
     def sent(self, last: int, size_bytes: int) -> None:
         """Record that a message with entries up to `last` was sent."""
-        if self.pace is Pace.PROBE:
-            self.probe_waits = True
+        if self.state is ProgressState.PROBE:
+            self.probe_sent = True
             return
         self.next = last + 1
         self._inflight.append((last, size_bytes))
@@ -104,16 +104,16 @@ class Progress:
         If a probe is accepted without progress, its entries were lost or the follower's disk is full. The follower then
         stays in PROBE with one retry per heartbeat, so that the whole window is not resent endlessly.
         """
-        if self.pace is Pace.PROBE and self.probe_waits and match <= self.match:
-            self.probe_waits, self.probed_again = self.probed_again, True
+        if self.state is ProgressState.PROBE and self.probe_sent and match <= self.match:
+            self.probe_sent, self.probed_again = self.probed_again, True
             return False
         inflight = self._inflight
         while inflight and inflight[0][0] <= match:
             self.inflight_bytes -= inflight.popleft()[1]
-        if self.pace is Pace.SNAPSHOT:
+        if self.state is ProgressState.SNAPSHOT:
             self.snapshot, self.next = None, match + 1
-        if self.pace is not Pace.REPLICATE:
-            self.pace, self.probe_waits, self.probed_again = Pace.REPLICATE, False, False
+        if self.state is not ProgressState.REPLICATE:
+            self.state, self.probe_sent, self.probed_again = ProgressState.REPLICATE, False, False
         if match >= self.next:
             self.next = match + 1
         if match <= self.match:
@@ -121,29 +121,29 @@ class Progress:
         self.match = match
         return True
 
-    def is_stale_refusal(self, prev_index: int) -> bool:
+    def is_stale_rejection(self, prev_index: int) -> bool:
         """Return whether a rejection of `prev_index` responds to an outdated Append."""
-        if self.pace is Pace.SNAPSHOT:
+        if self.state is ProgressState.SNAPSHOT:
             return True
-        return prev_index <= self.match or (self.pace is Pace.PROBE and prev_index != self.next - 1)
+        return prev_index <= self.match or (self.state is ProgressState.PROBE and prev_index != self.next - 1)
 
-    def back_up(self, next_index: int, refused_index: int) -> None:
+    def become_probe(self, next_index: int, rejected_index: int) -> None:
         """Switch to PROBE at `next_index`, clamped between `match + 1` and the rejected index."""
         self._inflight.clear()
         self.inflight_bytes = 0
-        self.pace, self.probe_waits, self.probed_again = Pace.PROBE, False, False
-        self.next = max(self.match + 1, min(next_index, refused_index))
+        self.state, self.probe_sent, self.probed_again = ProgressState.PROBE, False, False
+        self.next = max(self.match + 1, min(next_index, rejected_index))
 
-    def begin_snapshot(self, snapshot: SnapshotId, patience_ns: int) -> None:
+    def become_snapshot(self, snapshot: SnapshotId, chunk_timeout_ns: int) -> None:
         """Switch to SNAPSHOT. Entries resume after `snapshot` once it is acknowledged."""
         self._inflight.clear()
         self.inflight_bytes = 0
-        self.pace, self.probe_waits = Pace.SNAPSHOT, False
+        self.state, self.probe_sent = ProgressState.SNAPSHOT, False
         self.snapshot, self.next = snapshot, max(self.match, snapshot.index) + 1
-        self.patience_ns = patience_ns
+        self.chunk_timeout_ns = chunk_timeout_ns
 
 
-def following(
+def track_members(
     before: Mapping[str, Progress], members: Mapping[str, str], next_index: int, now_ns: int
 ) -> dict[str, Progress]:
     """Return progress for `members` (replica id to store id), keeping existing records and probing new stores."""

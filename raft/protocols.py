@@ -22,7 +22,7 @@ class Clock(Protocol):
         ...
 
 
-class Dice(Protocol):
+class Rng(Protocol):
     """The only source of randomness."""
 
     def below(self, bound: int) -> int:
@@ -53,7 +53,7 @@ class Worker(Protocol[Item_contra]):
 class Threads(Protocol):
     """A factory of threads for blocking work."""
 
-    def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> Worker[Item]:
+    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
         """Create a worker without starting it.
 
         The worker's thread calls `work` for each item, and `on_exit` once after `stop`. `work` must not raise. Both may
@@ -164,7 +164,7 @@ class Disk(Protocol):
         """Remove a file; durable after `sync_directory`."""
         ...
 
-    def set_aside(self, name: str, folder: str) -> None:
+    def set_aside(self, name: str, directory: str) -> None:
         """Move a file into the subdirectory `directory`, creating it if needed and overwriting nothing.
 
         Durable after `sync_directory`. `names` no longer lists the file.

@@ -34,9 +34,9 @@ def won(granted: int, voters: int) -> bool:
     return granted >= majority(voters)
 
 
-def lost(refused: int, voters: int) -> bool:
+def lost(rejected: int, voters: int) -> bool:
     """Return whether `rejected` votes make a majority impossible."""
-    return voters - refused < majority(voters)
+    return voters - rejected < majority(voters)
 
 
 def jointly_agreed(halves: Halves, reached: Mapping[str, int]) -> int:
@@ -45,11 +45,11 @@ def jointly_agreed(halves: Halves, reached: Mapping[str, int]) -> int:
     return min([agreed([reached.get(voter, 0) for voter in half]) for half in halves])
 
 
-def jointly_won(halves: Halves, answers: Mapping[str, bool]) -> bool:
+def jointly_won(halves: Halves, votes: Mapping[str, bool]) -> bool:
     """Return whether a majority of every half granted its vote."""
-    return all(won(sum([answers.get(voter, False) for voter in half]), len(half)) for half in halves)
+    return all(won(sum([votes.get(voter, False) for voter in half]), len(half)) for half in halves)
 
 
-def jointly_lost(halves: Halves, answers: Mapping[str, bool]) -> bool:
+def jointly_lost(halves: Halves, votes: Mapping[str, bool]) -> bool:
     """Return whether some half can no longer reach a majority."""
-    return any(lost(sum([not answers.get(voter, True) for voter in half]), len(half)) for half in halves)
+    return any(lost(sum([not votes.get(voter, True) for voter in half]), len(half)) for half in halves)

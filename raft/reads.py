@@ -13,8 +13,8 @@ from collections import deque
 
 from raft.effects import ReadReady, ReadRefused
 from raft.events import ReadRequested
-from raft.leases import Leases
-from raft.messages import ReadAnswer, ReadQuestion
+from raft.leases import LeaderLease
+from raft.messages import ReadIndexResponse, ReadIndexRequest
 from raft.quorum import jointly_agreed
 from raft.replication import Replication
 from raft.state import NEVER_NS, State
@@ -22,7 +22,7 @@ from raft.state import NEVER_NS, State
 ROUNDS_MAX = 4
 """Maximum concurrent quorum rounds for reads. Further reads share the next round or heartbeat."""
 
-Asked = int | tuple[str, int]
+PendingRead = int | tuple[str, int]
 """A local call id, or (follower, request number) for a forwarded read."""
 
 
@@ -35,88 +35,90 @@ class Reads:
         retry_deadline_ns: When a follower resends its request to the leader.
     """
 
-    def __init__(self, state: State, replication: Replication, leases: Leases) -> None:
+    def __init__(self, state: State, replication: Replication, leases: LeaderLease) -> None:
         self._state = state
         self._replication = replication
         self._leases = leases
-        self._waiting: list[Asked] = []
-        self._pressing = False
-        self._rounds: deque[tuple[int, int, list[Asked]]] = deque()
-        self._questions: dict[int, tuple[int, ...]] = {}
-        self._asked_of: tuple[int, str | None] = (0, None)
+        self._waiting: list[PendingRead] = []
+        self._urgent = False
+        self._rounds: deque[tuple[int, int, list[PendingRead]]] = deque()
+        self._forwarded: dict[int, tuple[int, ...]] = {}
+        self._forwarded_to: tuple[int, str | None] = (0, None)
         self._number = 0
-        self.ask_deadline_ns = NEVER_NS
+        self.retry_deadline_ns = NEVER_NS
 
     def request(self, event: ReadRequested) -> None:
         """Queue, forward or reject reads. `advance` completes the queued ones."""
         state = self._state
-        if state.leads and not state.diverged:
-            if event.wait_ns and state.progress and self._knows_all_commits():
+        if state.is_leader and not state.diverged:
+            if event.wait_ns and state.progress and self._committed_in_term():
                 self._waiting += event.ids
-                self._replication.beat_by(state.now_ns + event.wait_ns)
+                self._replication.heartbeat_by(state.now_ns + event.wait_ns)
             else:
-                self._take(event.ids, by_lease=event.anywhere)
-        elif event.anywhere and not state.leads and state.leader is not None:
-            self._ask(event.ids)
+                self._serve_or_queue(event.ids, by_lease=event.anywhere)
+        elif event.anywhere and not state.is_leader and state.leader is not None:
+            self._forward(event.ids)
         else:
             state.effects += [ReadRefused(read, "not-leader", state.leader) for read in event.ids]
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         """Send the leader's heartbeat, as a quorum round if reads are waiting."""
-        if self._waiting and self._knows_all_commits():
+        if self._waiting and self._committed_in_term():
             self._begin_round()
         else:
-            self._replication.beat()
+            self._replication.heartbeat()
 
     def advance(self, *, may_write: bool) -> None:
         """Release the reads that a majority has confirmed, and start the next round if needed."""
         state = self._state
-        if self._questions:
-            self._follow_up()
+        if self._forwarded:
+            self._retry_forwarded()
         else:
-            self.ask_deadline_ns = NEVER_NS
+            self.retry_deadline_ns = NEVER_NS
         if not self._waiting and not self._rounds:
             return
-        if not state.leads or state.diverged:
-            self._refuse_all()
+        if not state.is_leader or state.diverged:
+            self._reject_all()
             return
         self._release()
-        if not self._pressing or len(self._rounds) >= ROUNDS_MAX or not self._knows_all_commits():
+        if not self._urgent or len(self._rounds) >= ROUNDS_MAX or not self._committed_in_term():
             return
-        if may_write and self._leases.wants_entry():
+        if may_write and self._leases.needs_renewal():
             self._replication.append_noop()  # renews the lease for later reads
         self._begin_round()
         self._release()
 
     # -- the leader ----------------------------------------------------------------------------
 
-    def on_question(self, sender: str, question: ReadQuestion) -> None:
+    def on_request(self, sender: str, request: ReadIndexRequest) -> None:
         """Queue a follower's read request. If it is ignored, the follower retries or finds the new leader."""
         state = self._state
-        if state.leads and question.term == state.term and not state.diverged:
-            self._take(((sender, question.number),), by_lease=True)
+        if state.is_leader and request.term == state.term and not state.diverged:
+            self._serve_or_queue(((sender, request.number),), by_lease=True)
 
-    def _take(self, asked: tuple[Asked, ...], *, by_lease: bool) -> None:
-        if by_lease and self._leases.lasts():
-            self._answer(asked, self._state.commit_index, by_lease=True)
+    def _serve_or_queue(self, reads: tuple[PendingRead, ...], *, by_lease: bool) -> None:
+        if by_lease and self._leases.is_valid():
+            self._respond(reads, self._state.commit_index, by_lease=True)
         else:
-            self._waiting += asked
-            self._pressing = True
+            self._waiting += reads
+            self._urgent = True
 
     def _begin_round(self) -> None:
         sequence = self._replication.begin_round()
         self._rounds.append((sequence, self._state.commit_index, self._waiting))
-        self._waiting, self._pressing = [], False
+        self._waiting, self._urgent = [], False
 
-    def _answer(self, asked: tuple[Asked, ...] | list[Asked], index: int, *, by_lease: bool = False) -> None:
+    def _respond(
+        self, reads: tuple[PendingRead, ...] | list[PendingRead], index: int, *, by_lease: bool = False
+    ) -> None:
         state = self._state
-        for one in asked:
+        for one in reads:
             if isinstance(one, int):
                 state.effects.append(ReadReady(one, index, by_lease))
             else:
-                state.send(one[0], ReadAnswer(state.term, one[1], index))
+                state.send(one[0], ReadIndexResponse(state.term, one[1], index))
 
-    def _knows_all_commits(self) -> bool:
+    def _committed_in_term(self) -> bool:
         state = self._state
         return state.log.term_at(state.commit_index) == state.term
 
@@ -128,56 +130,56 @@ class Reads:
         confirmed[state.config.store_id] = self._replication.sequence
         upto = jointly_agreed(state.halves, confirmed)
         while self._rounds and self._rounds[0][0] <= upto:
-            _, index, asked = self._rounds.popleft()
-            self._answer(asked, index)
+            _, index, reads = self._rounds.popleft()
+            self._respond(reads, index)
 
-    def _refuse_all(self) -> None:
+    def _reject_all(self) -> None:
         """Reject all pending reads, because leadership was lost or the state diverged."""
-        asked = [one for _, _, batch in self._rounds for one in batch] + self._waiting
+        reads = [one for _, _, batch in self._rounds for one in batch] + self._waiting
         self._rounds.clear()
-        self._waiting, self._pressing = [], False
-        self._refuse([one for one in asked if isinstance(one, int)])
+        self._waiting, self._urgent = [], False
+        self._reject([one for one in reads if isinstance(one, int)])
 
-    def _refuse(self, ids: list[int]) -> None:
+    def _reject(self, ids: list[int]) -> None:
         leader = self._state.leader
         code = "no-quorum" if leader is None else "not-leader"
         self._state.effects += [ReadRefused(read, code, leader) for read in ids]
 
     # -- a follower ----------------------------------------------------------------------------
 
-    def on_answer(self, answer: ReadAnswer) -> None:
+    def on_response(self, response: ReadIndexResponse) -> None:
         """Release the reads of this request and of all earlier ones."""
-        if answer.term != self._state.term or answer.number not in self._questions:
+        if response.term != self._state.term or response.number not in self._forwarded:
             return  # from another leader, or meant for a previous process
-        for number in [each for each in self._questions if each <= answer.number]:
-            self._answer(self._questions.pop(number), answer.index)
+        for number in [each for each in self._forwarded if each <= response.number]:
+            self._respond(self._forwarded.pop(number), response.index)
 
-    def _ask(self, ids: tuple[int, ...]) -> None:
+    def _forward(self, ids: tuple[int, ...]) -> None:
         state = self._state
         assert state.leader is not None, "the leader must be known"
         if not self._number:
-            self._number = int.from_bytes(state.dice.token(6))  # so that responses to a previous process never match
+            self._number = int.from_bytes(state.rng.token(6))  # so that responses to a previous process never match
         self._number += 1
-        self._questions[self._number] = ids
-        self._asked_of = (state.term, state.leader)
-        self.ask_deadline_ns = state.now_ns + state.timeout_ns // 2
-        state.send(state.leader, ReadQuestion(state.term, self._number))
+        self._forwarded[self._number] = ids
+        self._forwarded_to = (state.term, state.leader)
+        self.retry_deadline_ns = state.now_ns + state.timeout_ns // 2
+        state.send(state.leader, ReadIndexRequest(state.term, self._number))
 
-    def _follow_up(self) -> None:
+    def _retry_forwarded(self) -> None:
         """Retry after a timeout or a leader change, or reject the reads if there is no leader.
 
         Earlier requests stay pending, because their responses may only be slow.
         """
         state = self._state
-        if (state.term, state.leader) == self._asked_of and state.now_ns < self.ask_deadline_ns:
+        if (state.term, state.leader) == self._forwarded_to and state.now_ns < self.retry_deadline_ns:
             return
-        if not state.leads and state.leader is not None:
-            self._ask(())
+        if not state.is_leader and state.leader is not None:
+            self._forward(())
             return
-        ids = [read for batch in self._questions.values() for read in batch]
-        self._questions = {}
-        if state.leads:
+        ids = [read for batch in self._forwarded.values() for read in batch]
+        self._forwarded = {}
+        if state.is_leader:
             self._waiting += ids
-            self._pressing = True
+            self._urgent = True
         else:
-            self._refuse(ids)
+            self._reject(ids)

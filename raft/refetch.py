@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from raft.effects import Apply, Restore, Role, TakeSnapshot
 from raft.messages import RefetchRequest, Snapshot
-from raft.progress import Pace
+from raft.progress import ProgressState
 from raft.replication import APPLY_ENTRIES_MAX, Replication, commit
 from raft.snapshots import compact
 from raft.state import NEVER_NS, State
@@ -21,7 +21,7 @@ class Refetch:
     def __init__(self, state: State, replication: Replication) -> None:
         self._state = state
         self._replication = replication
-        self.ask_deadline_ns = NEVER_NS
+        self.retry_deadline_ns = NEVER_NS
 
     # -- the follower --------------------------------------------------------------------------
 
@@ -30,15 +30,15 @@ class Refetch:
         state = self._state
         state.diverged = True
         state.refetch_after = state.snapshot.index if state.snapshot is not None else 0
-        self.ask_deadline_ns = state.now_ns
+        self.retry_deadline_ns = state.now_ns
 
     def advance(self) -> None:
         """Send a request to the leader if one is due. Called after every step during a refetch."""
         state = self._state
         if state.refetch_after is None:
-            self.ask_deadline_ns = NEVER_NS
-        elif state.now_ns >= self.ask_deadline_ns:
-            self.ask_deadline_ns = state.now_ns + state.timeout_ns
+            self.retry_deadline_ns = NEVER_NS
+        elif state.now_ns >= self.retry_deadline_ns:
+            self.retry_deadline_ns = state.now_ns + state.timeout_ns
             if state.role is Role.FOLLOWER and state.leader is not None:
                 state.send(state.leader, RefetchRequest(state.term, state.refetch_after))
 
@@ -48,31 +48,31 @@ class Refetch:
         """Send the latest snapshot alongside normal replication, or take one if it is too old."""
         state = self._state
         progress = state.progress.get(sender)
-        if not state.leads or request.term != state.term or progress is None or state.diverged:
+        if not state.is_leader or request.term != state.term or progress is None or state.diverged:
             return
         progress.refetch_ns = state.now_ns
         if state.snapshot is not None and state.snapshot.index > request.after:
             sent = progress.snapshot
-            if sent is None or (sent.index <= request.after and progress.pace is not Pace.SNAPSHOT):
+            if sent is None or (sent.index <= request.after and progress.state is not ProgressState.SNAPSHOT):
                 # no transfer yet, or the last one was too old
-                self._replication.transfers.begin_beside(sender, progress)
+                self._replication.snapshot_sender.begin_refetch(sender, progress)
             return
         if state.log.last_index <= request.after:  # a newer snapshot needs a newer entry
             self._replication.append_noop()
         state.effects.append(TakeSnapshot(request.after))
 
 
-def wanted(state: State, index: int) -> bool:
+def needs_refetch(state: State, index: int) -> bool:
     """Return whether a snapshot at `index` can replace the discarded state."""
     return state.refetch_after is not None and index > state.refetch_after
 
 
-def take_back(state: State, snapshot: Snapshot) -> bool:
+def restore_refetched(state: State, snapshot: Snapshot) -> bool:
     """Restore a refetched snapshot and reapply the committed entries after it.
 
     Returns False, doing nothing, unless the snapshot is needed and the log contains its last entry.
     """
-    if not wanted(state, snapshot.index) or not state.log.matches(snapshot.index, snapshot.term):
+    if not needs_refetch(state, snapshot.index) or not state.log.matches(snapshot.index, snapshot.term):
         return False
     if snapshot.index > state.commit_index:
         commit(state, snapshot.index)

@@ -12,31 +12,31 @@ from __future__ import annotations
 from raft.effects import SendChunk
 from raft.events import SnapshotTaken
 from raft.messages import SnapshotChunk, SnapshotHeader, SnapshotId, SnapshotReply, encode_configuration
-from raft.progress import Pace, Progress
+from raft.progress import ProgressState, Progress
 from raft.state import NEVER_NS, State
 
 CHUNK_BYTES_MIN = 4096
 _SLOW_SHARE, _QUICK_SHARE = 4, 16
-_PATIENCE_MAX = 16
-_ACTIVE = 8
-_PIN_SHARE, _OUTRUN_MAX = 4, 16
+_BACKOFF_MAX = 16
+_ACTIVE_TIMEOUTS = 8
+_RETAINED_INTERVALS, _RESTARTS_MAX = 4, 16
 _NS_PER_S = 1_000_000_000
 BURST_NS = 5_000_000
 """How far sending may run ahead of the rate limit, to avoid setting a timer for every chunk."""
-_ASKED_TIMEOUTS = 4
+_REFETCH_TIMEOUTS = 4
 
 
-def describe(state: State, index: int) -> SnapshotHeader:
+def snapshot_header(state: State, index: int) -> SnapshotHeader:
     """Return the header for a snapshot at `index`, which must be committed and still in the log."""
     log = state.log
     assert log.base_index <= index <= state.commit_index, "a snapshot covers only committed entries"
-    held = state.configurations.at(index)
-    assert held is not None, "a bootstrapped replica has a configuration"
+    found = state.configurations.at(index)
+    assert found is not None, "a bootstrapped replica has a configuration"
     tail = max(log.base_index, index - state.config.snapshot_catchup_entries)
-    return SnapshotHeader(log.base_at(index), log.base_at(tail), held[0], encode_configuration(held[1]))
+    return SnapshotHeader(log.base_at(index), log.base_at(tail), found[0], encode_configuration(found[1]))
 
 
-def on_taken(state: State, event: SnapshotTaken) -> None:
+def on_snapshot_taken(state: State, event: SnapshotTaken) -> None:
     """Compact the log after a local snapshot became durable, keeping a tail for slow followers (§7)."""
     snapshot = event.snapshot
     if state.snapshot is not None and snapshot.index <= state.snapshot.index:
@@ -56,18 +56,18 @@ def compact(state: State, index: int) -> None:
     log, config = state.log, state.config
     for progress in state.progress.values():
         needed = progress.match
-        if progress.pace is Pace.SNAPSHOT and progress.snapshot is not None:
+        if progress.state is ProgressState.SNAPSHOT and progress.snapshot is not None:
             needed = progress.snapshot.index
-        if progress.pace is Pace.PROBE:
+        if progress.state is ProgressState.PROBE:
             continue  # its match index is unknown
         if needed >= index:
-            progress.outrun = 0
+            progress.snapshot_restarts = 0
         if not log.base_index <= needed < index:
             continue
-        active = state.now_ns - progress.heard_ns < _ACTIVE * state.timeout_ns
-        share = _PIN_SHARE << min(progress.outrun, _OUTRUN_MAX)
-        bytes_max = min(share * config.snapshot_log_bytes, config.log_bytes_max // 2)
-        entries_max = min(share * config.snapshot_entries, config.log_entries_max // 2)
+        active = state.now_ns - progress.heard_ns < _ACTIVE_TIMEOUTS * state.timeout_ns
+        intervals = _RETAINED_INTERVALS << min(progress.snapshot_restarts, _RESTARTS_MAX)
+        bytes_max = min(intervals * config.snapshot_log_bytes, config.log_bytes_max // 2)
+        entries_max = min(intervals * config.snapshot_entries, config.log_entries_max // 2)
         cheap = log.bytes_between(needed, log.last_index) <= bytes_max and log.last_index - needed <= entries_max
         if active and cheap:
             index = needed
@@ -75,7 +75,7 @@ def compact(state: State, index: int) -> None:
         log.compact(index)
 
 
-class Transfers:
+class SnapshotSender:
     """Send snapshots to followers at a limited rate. Per-follower state is kept in `Progress`.
 
     Attributes:
@@ -91,52 +91,52 @@ class Transfers:
         """Start sending the latest snapshot to a follower whose next entry is compacted."""
         state = self._state
         assert state.snapshot is not None, "a compacted log has a snapshot"
-        progress.begin_snapshot(state.snapshot.id, state.timeout_ns)
+        progress.become_snapshot(state.snapshot.id, state.timeout_ns)
         self._begin(peer, progress)
 
-    def begin_beside(self, peer: str, progress: Progress) -> None:
+    def begin_refetch(self, peer: str, progress: Progress) -> None:
         """Start sending the latest snapshot to a diverged follower, without pausing replication."""
         state = self._state
         assert state.snapshot is not None, "there is no snapshot to send"
-        progress.snapshot, progress.patience_ns = state.snapshot.id, state.timeout_ns
+        progress.snapshot, progress.chunk_timeout_ns = state.snapshot.id, state.timeout_ns
         self._begin(peer, progress)
 
     def _begin(self, peer: str, progress: Progress) -> None:
         if not progress.chunk_bytes:
             progress.chunk_bytes = max(1, self._state.config.snapshot_chunk_bytes // 4)
-        self._ask(peer, progress)
+        self._probe(peer, progress)
 
-    def beat(self, peer: str, progress: Progress) -> None:
+    def on_heartbeat(self, peer: str, progress: Progress) -> None:
         """Probe again after a chunk timeout, or restart if the log was compacted past the snapshot.
 
         A refetch transfer ends when the follower stops requesting it.
         """
         state = self._state
         assert progress.snapshot is not None, "a snapshot is under way"
-        beside = progress.pace is not Pace.SNAPSHOT
-        if beside and state.now_ns - progress.refetch_ns > _ASKED_TIMEOUTS * state.timeout_ns:
+        is_refetch = progress.state is not ProgressState.SNAPSHOT
+        if is_refetch and state.now_ns - progress.refetch_ns > _REFETCH_TIMEOUTS * state.timeout_ns:
             progress.snapshot = None
-        elif not beside and progress.snapshot.index < state.log.base_index:
-            progress.outrun += 1
+        elif not is_refetch and progress.snapshot.index < state.log.base_index:
+            progress.snapshot_restarts += 1
             self.begin(peer, progress)
-        elif state.now_ns - progress.chunk_sent_ns >= progress.patience_ns:
-            progress.patience_ns = min(2 * progress.patience_ns, _PATIENCE_MAX * state.timeout_ns)
-            self._ask(peer, progress)
+        elif state.now_ns - progress.chunk_sent_ns >= progress.chunk_timeout_ns:
+            progress.chunk_timeout_ns = min(2 * progress.chunk_timeout_ns, _BACKOFF_MAX * state.timeout_ns)
+            self._probe(peer, progress)
 
-    def heard(self, peer: str, progress: Progress) -> None:
+    def on_contact(self, peer: str, progress: Progress) -> None:
         """Reset the backoff and probe at once if the follower has returned after a silence."""
         state = self._state
         if state.now_ns - progress.heard_ns > state.timeout_ns:
-            progress.patience_ns = state.timeout_ns
-            self._ask(peer, progress)
+            progress.chunk_timeout_ns = state.timeout_ns
+            self._probe(peer, progress)
 
-    def lost(self, snapshot: SnapshotId) -> None:
+    def on_snapshot_lost(self, snapshot: SnapshotId) -> None:
         """Restart the transfers of an unreadable snapshot with the latest one, if that is different."""
         state = self._state
-        if not state.leads or state.snapshot is None or state.snapshot.id == snapshot:
+        if not state.is_leader or state.snapshot is None or state.snapshot.id == snapshot:
             return
         for peer, progress in state.progress.items():
-            if progress.snapshot == snapshot and progress.pace is Pace.SNAPSHOT:
+            if progress.snapshot == snapshot and progress.state is ProgressState.SNAPSHOT:
                 self.begin(peer, progress)
             elif progress.snapshot == snapshot:
                 progress.snapshot = None  # the follower will retry
@@ -150,10 +150,10 @@ class Transfers:
             if reply.offset <= progress.chunk_offset:
                 return  # a late or duplicate reply; a timeout will probe again
             self._adapt(progress, state.now_ns - progress.chunk_sent_ns)
-        progress.patience_ns = state.timeout_ns
+        progress.chunk_timeout_ns = state.timeout_ns
         progress.chunk_sent_ns = state.now_ns
         progress.chunk_offset = reply.offset
-        progress.chunk_waits = reply.offset < reply.snapshot.size_bytes
+        progress.chunk_queued = reply.offset < reply.snapshot.size_bytes
         self.advance()
 
     def advance(self) -> None:
@@ -162,34 +162,34 @@ class Transfers:
         The limit leaves network and disk capacity for entries and heartbeats.
         """
         state, self.deadline_ns = self._state, NEVER_NS
-        waiting = [(its.chunk_sent_ns, peer) for peer, its in state.progress.items() if its.chunk_waits]
+        waiting = [(follower.chunk_sent_ns, peer) for peer, follower in state.progress.items() if follower.chunk_queued]
         for _, peer in sorted(waiting):
             if state.now_ns < self._free_ns - BURST_NS:
                 self.deadline_ns = self._free_ns - BURST_NS
                 return
             progress = state.progress[peer]
-            snapshot, offset, progress.chunk_waits = progress.snapshot, progress.chunk_offset, False
+            snapshot, offset, progress.chunk_queued = progress.snapshot, progress.chunk_offset, False
             if snapshot is None or offset is None:
                 continue  # the transfer has ended
             size_bytes = min(progress.chunk_bytes, snapshot.size_bytes - offset)
-            takes_ns = size_bytes * _NS_PER_S // state.config.snapshot_bytes_per_s
-            self._free_ns = max(self._free_ns, state.now_ns) + takes_ns
+            duration_ns = size_bytes * _NS_PER_S // state.config.snapshot_bytes_per_s
+            self._free_ns = max(self._free_ns, state.now_ns) + duration_ns
             progress.chunk_sent_ns = state.now_ns
             state.effects.append(SendChunk(peer, state.term, snapshot, offset, progress.chunk_bytes))
 
-    def _ask(self, peer: str, progress: Progress) -> None:
+    def _probe(self, peer: str, progress: Progress) -> None:
         state = self._state
         assert progress.snapshot is not None, "a snapshot is under way"
-        progress.chunk_sent_ns, progress.chunk_offset, progress.chunk_waits = state.now_ns, None, False
+        progress.chunk_sent_ns, progress.chunk_offset, progress.chunk_queued = state.now_ns, None, False
         state.send(peer, SnapshotChunk(state.term, progress.snapshot, 0, b""))
 
-    def _adapt(self, progress: Progress, took_ns: int) -> None:
+    def _adapt(self, progress: Progress, latency_ns: int) -> None:
         """Adjust the chunk size so that a chunk does not delay heartbeats on the same connection."""
         state = self._state
         largest = state.config.snapshot_chunk_bytes
-        if took_ns > state.timeout_ns // _SLOW_SHARE:
+        if latency_ns > state.timeout_ns // _SLOW_SHARE:
             progress.chunk_bytes = max(min(CHUNK_BYTES_MIN, largest), progress.chunk_bytes // 2)
-        elif took_ns < state.timeout_ns // _QUICK_SHARE:
+        elif latency_ns < state.timeout_ns // _QUICK_SHARE:
             progress.chunk_bytes = min(largest, progress.chunk_bytes * 2)
 
 

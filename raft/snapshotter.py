@@ -10,16 +10,16 @@ from raft.counters import Counters
 from raft.effects import Installed, Restore, SendChunk, TakeChunk, TakeSnapshot
 from raft.errors import StoreError
 from raft.events import ChunkTaken, Event, SnapshotLost, SnapshotReceived, SnapshotTaken
-from raft.lanes import Job, LaneName
+from raft.lanes import Job, JobQueue
 from raft.messages import Snapshot, SnapshotChunk
-from raft.observe import Reporter
+from raft.observe import Tracer
 from raft.protocols import Clock, Frozen, StateMachine, Transport
 from raft.store.log_store import LogStore
 from raft.store.snapshots import SnapshotDamaged
 
 RETRY_NS = 10_000_000_000
 """Delay before retrying a snapshot that failed because the disk was full."""
-_FULL = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Interrupted(Exception):
@@ -48,7 +48,7 @@ class Snapshotter:
         machine: StateMachine,
         applier: Applier,
         counters: Counters,
-        report: Reporter,
+        report: Tracer,
         step: Callable[[Event], None],
     ) -> None:
         self._core = core
@@ -63,12 +63,12 @@ class Snapshotter:
         self._step = step
         self.queued: list[Job] = []
         self._frozen: Frozen | None = None
-        self._taking = False
+        self._writing_chunk = False
         self._reading: dict[str, SendChunk] = {}
-        self._wanted_after: int | None = None
+        self._requested_after: int | None = None
         self._not_due_at = -1
         self._not_before_ns = 0
-        self.held = False
+        self.paused = False
         self._closing = False
 
     def recover(self) -> None:
@@ -86,7 +86,7 @@ class Snapshotter:
 
     def done(self, job: Job) -> None:
         """Run a finished job's callback. Any exception is fatal to the replica."""
-        job.then(job)
+        job.callback(job)
 
     def interrupt(self) -> None:
         """Abort the snapshot being written, because the replica is stopping."""
@@ -94,70 +94,77 @@ class Snapshotter:
 
     # -- local snapshots --
 
-    def consider(self) -> None:
+    def maybe_snapshot(self) -> None:
         """Take a snapshot if enough entries were applied since the last one. Called between apply batches."""
         core, index = self._core, self._applier.index
-        if index == self._not_due_at and self._wanted_after is None:
+        if index == self._not_due_at and self._requested_after is None:
             return  # called several times per turn
-        if self.held or self._frozen is not None or not self._due(index) or self._clock.now_ns() < self._not_before_ns:
+        if (
+            self.paused
+            or self._frozen is not None
+            or not self._due(index)
+            or self._clock.now_ns() < self._not_before_ns
+        ):
             return
         if core.durable_index < index:
             return  # a snapshot must not be ahead of the durable log
-        self._wanted_after = None
+        self._requested_after = None
         started_ns = self._clock.now_ns()
         frozen = self._frozen = self._machine.freeze()
         self._counters.freezes.observe(self._clock.now_ns() - started_ns)
         header = core.describe_snapshot(index)
         snapshots = self._store.snapshots
-        self._add(LaneName.OWN, lambda: snapshots.write(header, self._unless_closing(frozen.chunks())), self._written)
+        self._queue_job(
+            JobQueue.OWN, lambda: snapshots.write(header, self._abort_on_close(frozen.chunks())), self._on_written
+        )
 
     @property
     def idle(self) -> bool:
         """Whether no local snapshot is being written."""
         return self._frozen is None
 
-    def want(self, effect: TakeSnapshot) -> None:
+    def request(self, effect: TakeSnapshot) -> None:
         """Take a snapshot soon, regardless of the usual thresholds."""
-        self._wanted_after = effect.after
+        self._requested_after = effect.after
 
     def _due(self, index: int) -> bool:
         core, config = self._core, self._config
         since = core.snapshot.index if core.snapshot is not None else 0
         due = index > since and (
-            (self._wanted_after is not None and index > self._wanted_after)
+            (self._requested_after is not None and index > self._requested_after)
             or index - since >= config.snapshot_entries
             or core.log.bytes_between(max(since, core.log.base_index), index) >= config.snapshot_log_bytes
         )
         self._not_due_at = -1 if due else index
         return due
 
-    def _unless_closing(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+    def _abort_on_close(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
             if self._closing:
                 raise Interrupted
             yield chunk
 
-    def _written(self, job: Job) -> None:
+    def _on_written(self, job: Job) -> None:
         assert self._frozen is not None, "a snapshot was being written"
         self._frozen.release()
         self._frozen = None
         if job.error is None:
             snapshot: Snapshot = job.result
             self._counters.snapshots += 1
-            self._report.snapshot("snapshot-write", snapshot, job.took_ns)
+            self._report.snapshot("snapshot-write", snapshot, job.duration_ns)
             self._step(SnapshotTaken(self._clock.now_ns(), snapshot))
-            self._tidy()
+            self._collect_garbage()
         elif not isinstance(job.error, Interrupted):
-            self._unless_full(job.error, "no snapshot can be written")
+            self._raise_unless_full(job.error, "no snapshot can be written")
             self._not_before_ns = self._clock.now_ns() + RETRY_NS
 
-    def _tidy(self) -> None:
+    def _collect_garbage(self) -> None:
         """Queue a job that deletes obsolete snapshots and log segments."""
-        held = self._store.snapshots.held
-        needed = [snapshot.id for snapshot in held if self._core.is_sending(snapshot.id)]
-        self._add(LaneName.OWN, lambda: self._store.tidy(needed), self._tidied)
+        complete = self._store.snapshots.complete
+        needed = [snapshot.id for snapshot in complete if self._core.is_sending(snapshot.id)]
+        self._queue_job(JobQueue.OWN, lambda: self._store.collect_garbage(needed), self._on_collected)
 
-    def _tidied(self, job: Job) -> None:
+    def _on_collected(self, job: Job) -> None:
         if job.error is not None:
             raise job.error
         self._counters.segments_removed += job.result
@@ -170,19 +177,19 @@ class Snapshotter:
             return
         self._reading[effect.to] = effect
         snapshots = self._store.snapshots
-        self._add(
-            LaneName.PEERS,
+        self._queue_job(
+            JobQueue.PEERS,
             lambda: snapshots.read(effect.snapshot, effect.offset, effect.bytes_max),
-            lambda job: self._read(effect, job),
+            lambda job: self._on_chunk_read(effect, job),
         )
 
-    def _read(self, effect: SendChunk, job: Job) -> None:
+    def _on_chunk_read(self, effect: SendChunk, job: Job) -> None:
         del self._reading[effect.to]
         if not self._core.is_sending(effect.snapshot):
             return  # the transfer has ended, and its file may be deleted
         if isinstance(job.error, SnapshotDamaged):
             self._report.note(f"{job.error.message}; taking a new snapshot")
-            self._wanted_after = 0
+            self._requested_after = 0
             self._step(SnapshotLost(self._clock.now_ns(), effect.snapshot))
         elif job.error is not None:
             raise job.error
@@ -192,18 +199,20 @@ class Snapshotter:
 
     # -- from the leader ---------------------------------------------------------------------------
 
-    def take_chunk(self, effect: TakeChunk) -> None:
+    def write_chunk(self, effect: TakeChunk) -> None:
         """Write a received chunk, unless one is already being written."""
-        if self._taking:
+        if self._writing_chunk:
             return
-        self._taking = True
+        self._writing_chunk = True
         chunk, snapshots = effect.chunk, self._store.snapshots
-        self._add(LaneName.PEERS, lambda: snapshots.take(chunk), lambda job: self._took(chunk, job))
+        self._queue_job(
+            JobQueue.PEERS, lambda: snapshots.write_chunk(chunk), lambda job: self._on_chunk_written(chunk, job)
+        )
 
-    def _took(self, chunk: SnapshotChunk, job: Job) -> None:
-        self._taking = False
+    def _on_chunk_written(self, chunk: SnapshotChunk, job: Job) -> None:
+        self._writing_chunk = False
         if job.error is not None:
-            self._unless_full(job.error, "a snapshot cannot be received")
+            self._raise_unless_full(job.error, "a snapshot cannot be received")
             return
         self._counters.chunks_taken += 1
         offset, snapshot = job.result
@@ -214,15 +223,15 @@ class Snapshotter:
 
     def restore(self, effect: Restore) -> None:
         """Restore the state machine from an installed or refetched snapshot."""
-        self._restore(effect.snapshot, "state-refetch" if self.held else "snapshot-install")
+        self._restore(effect.snapshot, "state-refetch" if self.paused else "snapshot-install")
         self._counters.installed += 1
-        if self.held:
-            self._tidy()
+        if self.paused:
+            self._collect_garbage()
 
     def installed(self, effect: Installed) -> None:
         """Report an installed snapshot and delete the files that it replaces."""
         self._report.installed(effect)
-        self._tidy()
+        self._collect_garbage()
 
     def _restore(self, snapshot: Snapshot, operation: str) -> None:
         started_ns = self._clock.now_ns()
@@ -232,13 +241,13 @@ class Snapshotter:
 
     # -- jobs --------------------------------------------------------------------------------------
 
-    def _add(self, lane: LaneName, work: Callable[[], Any], then: Callable[[Job], None]) -> None:
-        self.queued.append(Job(lane, work, then))
+    def _queue_job(self, queue: JobQueue, work: Callable[[], Any], callback: Callable[[Job], None]) -> None:
+        self.queued.append(Job(queue, work, callback))
 
-    def _unless_full(self, error: BaseException, what: str) -> None:
+    def _raise_unless_full(self, error: BaseException, what: str) -> None:
         """Report a full disk and continue. Raise for any other error."""
         if not isinstance(error, OSError):
             raise error
-        if error.errno not in _FULL:
+        if error.errno not in _DISK_FULL_ERRNOS:
             raise StoreError(f"{what}: {error}", hint="check the disk, then restart the replica") from error
         self._report.note(f"{what}: the disk is full")

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from raft.configuration import Configurations, Standing, halves, members, standing
-from raft.durability import Durability
+from raft.configuration import ConfigurationHistory, MemberRole, halves, members, member_role
+from raft.durability import Unstable
 from raft.effects import (
     Appended,
     Effect,
@@ -21,9 +21,9 @@ from raft.effects import (
     Send,
     TimeoutChanged,
     VoteCast,
-    Waits,
+    TimeoutKind,
 )
-from raft.log import WHOLE, Log
+from raft.log import EMPTY_BASE, Log
 from raft.messages import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Base,
@@ -34,9 +34,9 @@ from raft.messages import (
     Snapshot,
     decode_configuration,
 )
-from raft.patience import SAMPLES, Patience
+from raft.patience import SAMPLES, AdaptiveTimeout
 from raft.progress import Progress
-from raft.protocols import Dice
+from raft.protocols import Rng
 from raft.quorum import Halves
 
 NEVER_NS = 1 << 62
@@ -71,7 +71,7 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
     id: str
     store_id: str
     peers: tuple[str, ...]
-    founds: bool = True
+    may_bootstrap: bool = True
     election_timeout_ns: int = 150_000_000
     election_timeout_ns_max: int = 0
     heartbeat_ns: int = 0
@@ -101,17 +101,17 @@ class CoreConfig(Struct, frozen=True, kw_only=True):
         )
 
     @property
-    def patience_ns_max(self) -> int:
+    def max_timeout_ns(self) -> int:
         """The effective upper bound of the election timeout."""
         return max(self.election_timeout_ns, self.election_timeout_ns_max or 8 * self.election_timeout_ns)
 
     @property
-    def adapts(self) -> bool:
+    def is_adaptive(self) -> bool:
         """Whether the election timeout adapts to measured latency."""
-        return self.patience_ns_max > self.election_timeout_ns
+        return self.max_timeout_ns > self.election_timeout_ns
 
     @property
-    def beat_ns(self) -> int:
+    def heartbeat_interval_ns(self) -> int:
         """The configured heartbeat interval."""
         return self.heartbeat_ns or self.election_timeout_ns // 4
 
@@ -124,7 +124,7 @@ class Recovered(Struct, frozen=True):
 
     hard_state: HardState
     entries: tuple[Entry, ...]
-    base: Base = WHOLE
+    base: Base = EMPTY_BASE
     snapshot: Snapshot | None = None
 
 
@@ -143,15 +143,15 @@ class State:
         commits_from_ns: The earliest time at which a new leader may commit.
     """
 
-    def __init__(self, config: CoreConfig, recovered: Recovered, dice: Dice, now_ns: int) -> None:
+    def __init__(self, config: CoreConfig, recovered: Recovered, rng: Rng, now_ns: int) -> None:
         entries, base, snapshot = recovered.entries, recovered.base, recovered.snapshot
         assert not entries or entries[0].index == base.index + 1, "the recovered log must start right after its base"
         assert base.index <= (snapshot.index if snapshot else 0) <= base.index + len(entries), "a hole in the log"
         assert not entries or recovered.hard_state.term >= entries[-1].term, "the recovered term is behind the log"
         self.config = config
-        self.dice = dice
+        self.rng = rng
         self.now_ns = now_ns
-        self.role, self.leads = Role.FOLLOWER, False
+        self.role, self.is_leader = Role.FOLLOWER, False
         self.term = recovered.hard_state.term
         self.voted_for = recovered.hard_state.voted_for
         self.leader: str | None = None
@@ -159,22 +159,22 @@ class State:
         self.snapshot = snapshot
         self.commit_index = snapshot.index if snapshot else 0
         self.applied_index = self.commit_index
-        self.durability = Durability(self.log.last_index)
-        self.configurations = Configurations()
-        self.standing = Standing.EMPTY
+        self.unstable = Unstable(self.log.last_index)
+        self.configurations = ConfigurationHistory()
+        self.member_role = MemberRole.EMPTY
         self.halves: Halves = ()
         self.members: dict[str, str] = {}
         self.peers: tuple[str, ...] = tuple(peer for peer in config.peers if peer != config.id)
-        self.votes = self.alone = self.admitted = self.settled = self._invited = False
+        self.is_voter = self.is_sole_voter = self.admitted = self.configuration_settled = self._invited = False
         self.diverged = self.disk_full = False
         self.refetch_after: int | None = None
-        self._patience = Patience(config.election_timeout_ns, config.patience_ns_max)
-        self._disk_patience = Patience(config.election_timeout_ns, config.patience_ns_max)
-        self.timeout_ns = self._patience.timeout_ns
+        self._election_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
+        self._disk_timeout = AdaptiveTimeout(config.election_timeout_ns, config.max_timeout_ns)
+        self.timeout_ns = self._election_timeout.timeout_ns
         self.write_ns = 0
-        self._answers: dict[str, tuple[int, int, int]] = {}
+        self._reply_windows: dict[str, tuple[int, int, int]] = {}
         self.leader_heard_ns = -NEVER_NS
-        self.entry_ns = now_ns
+        self.last_append_ns = now_ns
         self.released_term = -1
         self.commits_from_ns = 0
         self.election_deadline_ns = NEVER_NS
@@ -191,7 +191,7 @@ class State:
         if snapshot is not None:
             self.rebase_configuration(snapshot)
         elif entries:
-            self.configured()
+            self.refresh_configuration()
 
     @property
     def id(self) -> str:
@@ -209,44 +209,44 @@ class State:
         """Accept entries from now on, because a configuration not yet received lists this store."""
         self.admitted = self._invited = True
 
-    def configured(self) -> None:
+    def refresh_configuration(self) -> None:
         """Recompute the derived attributes after the current configuration changed."""
-        configuration, before = self.configurations.current, self.standing
-        self.standing = standing(configuration, self.id, self.config.store_id)
-        self.votes = self.standing is Standing.VOTER
-        self.admitted = self._invited or self.standing is not Standing.EMPTY
+        configuration, before = self.configurations.current, self.member_role
+        self.member_role = member_role(configuration, self.id, self.config.store_id)
+        self.is_voter = self.member_role is MemberRole.VOTER
+        self.admitted = self._invited or self.member_role is not MemberRole.EMPTY
         self.halves = halves(configuration) if configuration else ()
-        self.alone = self.halves == ((self.config.store_id,),)
+        self.is_sole_voter = self.halves == ((self.config.store_id,),)
         self.members = members(configuration) if configuration else {}
-        self.settled = (
-            self.votes
+        self.configuration_settled = (
+            self.is_voter
             and configuration is not None
             and not (configuration.learners or configuration.outgoing)
             and configuration.lease_ns == self.config.lease_ns
         )
         self.peers = tuple(peer for peer in self.members or self.config.peers if peer != self.id)
-        if self.standing is before:
+        if self.member_role is before:
             return
-        if before is Standing.EMPTY or self.votes:
-            self.arm_election()
-        if self.alone:
+        if before is MemberRole.EMPTY or self.is_voter:
+            self.reset_election_timer()
+        if self.is_sole_voter:
             self.election_deadline_ns = self.now_ns  # there is no leader to wait for
 
     def rebase_configuration(self, snapshot: Snapshot) -> None:
         """Replace the configuration history up to the snapshot with the snapshot's configuration."""
         header = snapshot.header
         self.configurations.rebase(header.configuration_index, decode_configuration(header.configuration))
-        self.configured()
+        self.refresh_configuration()
 
     # -- time ----------------------------------------------------------------------------------
 
-    def took(self, took_ns: int, what: str, whose: str) -> None:
+    def observe_latency(self, latency_ns: int, what: str, peer: str) -> None:
         """Feed a latency into the adaptive election timeout. `what` and `peer` describe it in the trace."""
-        if self._patience.measured(took_ns, self.now_ns):
-            self.timeout_ns = self._patience.timeout_ns
-            self._tell_timeout(Waits.ELECTION, self._patience, took_ns, f"{what} of {whose}")
+        if self._election_timeout.observe(latency_ns, self.now_ns):
+            self.timeout_ns = self._election_timeout.timeout_ns
+            self._report_timeout(TimeoutKind.ELECTION, self._election_timeout, latency_ns, f"{what} of {peer}")
 
-    def answered(self, sender: str, sent_ns: int) -> None:
+    def observe_reply(self, sender: str, sent_ns: int) -> None:
         """Measure the round trip of a message that was stamped with `sent_ns`.
 
         Replies are grouped into short windows and only the fastest of each counts, because many delayed replies arrive
@@ -255,29 +255,31 @@ class State:
         """
         if not 0 < sent_ns <= self.now_ns:
             return
-        took_ns = self.now_ns - sent_ns
-        since_ns, least_ns, last_ns = self._answers.get(sender, (self.now_ns, took_ns, self.now_ns))
+        latency_ns = self.now_ns - sent_ns
+        since_ns, fastest_ns, last_ns = self._reply_windows.get(sender, (self.now_ns, latency_ns, self.now_ns))
         if self.now_ns - since_ns > self.config.election_timeout_ns // 8:
-            self.took(least_ns, "an answer", sender)
-            was_out = self.now_ns - last_ns >= 2 * self.timeout_ns
-            since_ns, least_ns = self.now_ns, 0 if was_out else took_ns
-        self._answers[sender] = (since_ns, min(least_ns, took_ns), self.now_ns)
+            self.observe_latency(fastest_ns, "an answer", sender)
+            after_outage = self.now_ns - last_ns >= 2 * self.timeout_ns
+            since_ns, fastest_ns = self.now_ns, 0 if after_outage else latency_ns
+        self._reply_windows[sender] = (since_ns, min(fastest_ns, latency_ns), self.now_ns)
 
     @property
     def stamp_ns(self) -> int:
         """The timestamp for outgoing messages, or 0 if the election timeout is fixed."""
-        return self.now_ns if self.config.adapts else 0
+        return self.now_ns if self.config.is_adaptive else 0
 
-    def wrote(self, took_ns: int) -> None:
+    def observe_write(self, latency_ns: int) -> None:
         """Feed a local write's latency into the disk timeout, which also bounds how long a candidate waits."""
-        if self._disk_patience.measured(took_ns, self.now_ns):
-            self._tell_timeout(Waits.DISK, self._disk_patience, took_ns, "a local write")
+        if self._disk_timeout.observe(latency_ns, self.now_ns):
+            self._report_timeout(TimeoutKind.DISK, self._disk_timeout, latency_ns, "a local write")
 
-    def _tell_timeout(self, waits: Waits, patience: Patience, took_ns: int, what: str) -> None:
-        why = f"{what} took {took_ns / 1e6:.1f} ms" if patience.grew else f"the last {SAMPLES} measurements were lower"
-        self.effects.append(TimeoutChanged(waits, patience.timeout_ns, why))
+    def _report_timeout(self, kind: TimeoutKind, timeout: AdaptiveTimeout, latency_ns: int, what: str) -> None:
+        reason = (
+            f"{what} took {latency_ns / 1e6:.1f} ms" if timeout.grew else f"the last {SAMPLES} measurements were lower"
+        )
+        self.effects.append(TimeoutChanged(kind, timeout.timeout_ns, reason))
 
-    def heard_leader(self, leader: str) -> None:
+    def on_leader_contact(self, leader: str) -> None:
         """Reset the election timer on contact from the leader, and measure the gap since the last contact.
 
         The gap includes the heartbeat interval, network delay and lag in both event loops. A gap of 2T or more is
@@ -285,18 +287,18 @@ class State:
         """
         silence_ns = self.now_ns - self.leader_heard_ns
         if silence_ns < 2 * self.timeout_ns:
-            self.took(silence_ns, "a silence", leader)
+            self.observe_latency(silence_ns, "a silence", leader)
         self.leader_heard_ns = self.now_ns
-        self.arm_election()
+        self.reset_election_timer()
 
-    def arm_election(self) -> None:
+    def reset_election_timer(self) -> None:
         """Reset the election timer to a random time in [T, 2T], which keeps split votes rare (§5.2)."""
         timeout = self.timeout_ns
         if self.role is Role.CANDIDATE:  # votes must be written to disk first
-            timeout = max(timeout, self._disk_patience.timeout_ns)
-        self.election_deadline_ns = self.now_ns + timeout + self.dice.below(timeout + 1)
+            timeout = max(timeout, self._disk_timeout.timeout_ns)
+        self.election_deadline_ns = self.now_ns + timeout + self.rng.below(timeout + 1)
 
-    def hears_leader(self) -> bool:
+    def leader_is_active(self) -> bool:
         """Return whether the leader was heard from within the election timeout (§6: leader stickiness)."""
         return self.leader is not None and self.now_ns < self.leader_heard_ns + self.timeout_ns
 
@@ -305,17 +307,17 @@ class State:
 
         The limit is the election timeout or twice the recent write latency, whichever is longer.
         """
-        oldest = self.durability.oldest_write_ns
-        return NEVER_NS if oldest is None else oldest + max(self.timeout_ns, self._disk_patience.timeout_ns)
+        oldest = self.unstable.oldest_write_ns
+        return NEVER_NS if oldest is None else oldest + max(self.timeout_ns, self._disk_timeout.timeout_ns)
 
-    def disk_stalls(self) -> bool:
+    def disk_is_hung(self) -> bool:
         """Return whether a local write has hung."""
         return self.now_ns >= self.disk_deadline_ns()
 
     # -- changes -------------------------------------------------------------------------------
 
     def become(
-        self, role: Role, leader: str | None, why: str, *, term: int | None = None, vote: str | None = None
+        self, role: Role, leader: str | None, reason: str, *, term: int | None = None, vote: str | None = None
     ) -> None:
         """Change the role, known leader or term. A new term starts with `vote` as its vote (Figure 2)."""
         before = (self.role, self.term, self.leader)
@@ -325,12 +327,12 @@ class State:
             self._log_at_vote = (self.log.last_term, self.log.last_index)
             self._hard_state_changed = True
             self.leader_heard_ns = -NEVER_NS
-        if self.leads and role is not Role.LEADER:
+        if self.is_leader and role is not Role.LEADER:
             self.progress = {}
-            self.arm_election()
-        self.role, self.leader, self.leads = role, leader, role is Role.LEADER
+            self.reset_election_timer()
+        self.role, self.leader, self.is_leader = role, leader, role is Role.LEADER
         if before != (role, self.term, leader):
-            self.effects.append(RoleChanged(role, self.term, leader, why))
+            self.effects.append(RoleChanged(role, self.term, leader, reason))
 
     def vote(self, candidate: str) -> None:
         """Cast this term's vote. Election Safety requires one vote per term, kept across crashes (§5.2)."""
@@ -347,7 +349,7 @@ class State:
         search.
         """
         self._changed_from = min(self._changed_from, self.log.last_index + 1)
-        self.entry_ns = self.now_ns
+        self.last_append_ns = self.now_ns
         self.log.extend(entries)
         if not commands and self.configurations.appended(entries):
             self._reconfigured()
@@ -355,9 +357,9 @@ class State:
     def truncate(self, from_index: int) -> None:
         """Remove a suffix that conflicts with the leader's log (§5.3); never a committed entry."""
         assert from_index > self.commit_index, "a committed entry would be overwritten"
-        assert not self.leads, "a leader never overwrites its own log (Leader Append-Only)"
+        assert not self.is_leader, "a leader never overwrites its own log (Leader Append-Only)"
         self.log.truncate(from_index)
-        self.durability.overwritten(from_index)
+        self.unstable.overwritten(from_index)
         self._announced = min(self._announced, from_index - 1)
         self._changed_from = min(self._changed_from, from_index)
         if self.configurations.truncated(from_index):
@@ -369,8 +371,8 @@ class State:
         assert base.index > self.commit_index, "a snapshot would roll back committed entries"
         assert not self.log.matches(base.index, base.term), "a snapshot would drop acknowledged entries"
         self.log.reset(base)
-        self.entry_ns = self.now_ns
-        self.durability.overwritten(1)
+        self.last_append_ns = self.now_ns
+        self.unstable.overwritten(1)
         self.commit_index = self._announced = base.index
         self.restored(snapshot)
         self._new_base = self._installing = base
@@ -387,28 +389,28 @@ class State:
         self.diverged, self.refetch_after = False, None
 
     def _reconfigured(self) -> None:
-        self.configured()
+        self.refresh_configuration()
         self.effects.append(Reconfigured(self.configurations.index, self.configurations.current))
 
     # -- effects -------------------------------------------------------------------------------
 
     def send(self, to: str, message: Message, *, after_persist: bool = False) -> None:
         """Send a message. It is held back while a change of term or vote is not yet durable (§5.2)."""
-        waits = after_persist or self._hard_state_changed or not self.durability.hard_state_durable
-        self.effects.append(Send(to, message, waits))
+        must_wait = after_persist or self._hard_state_changed or not self.unstable.hard_state_durable
+        self.effects.append(Send(to, message, must_wait))
 
     def announce_durable(self, write: int) -> None:
         """Trace the entries and votes that are durable now that all writes up to `write` have completed.
 
         A vote is traced even if a newer term began during its write: the response is still sent and can elect a leader.
         """
-        durable = self.durability.index
+        durable = self.unstable.index
         if self._installing is not None and durable >= self._installing.index:
             self.effects.append(Installed(self.term, self._installing))
             self._installing = None
         if durable > self._announced:
             first, self._announced = self._announced + 1, durable
-            self.effects.append(Appended(self.term, first, durable, self.log.marks(first, durable)))
+            self.effects.append(Appended(self.term, first, durable, self.log.sample_hashes(first, durable)))
         while self._votes_in_flight and self._votes_in_flight[0][0] <= write:
             self.effects.append(self._votes_in_flight.pop(0)[1])
 
@@ -423,10 +425,10 @@ class State:
         last = self.log.last_index
         entries = self.log.slice(self._changed_from, last) if self._changed_from <= last else ()
         hard_state = HardState(self.term, self.voted_for) if self._hard_state_changed else None
-        number = self.durability.begin(last, self._hard_state_changed, self.now_ns)
+        number = self.unstable.begin(last, self._hard_state_changed, self.now_ns)
         if hard_state is not None and self.voted_for is not None:
-            why = "own candidacy" if self.voted_for == self.id else "its log is at least as up to date (§5.4.1)"
-            self._votes_in_flight.append((number, VoteCast(self.term, self.voted_for, why, self._log_at_vote)))
+            reason = "own candidacy" if self.voted_for == self.id else "its log is at least as up to date (§5.4.1)"
+            self._votes_in_flight.append((number, VoteCast(self.term, self.voted_for, reason, self._log_at_vote)))
         base, self._new_base = self._new_base, None
         self._changed_from, self._hard_state_changed = NEVER_NS, False
         return Persist(number, hard_state, entries, base)

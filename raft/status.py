@@ -11,7 +11,7 @@ LEARNER = "learner"
 """The role shown to users for a follower that cannot vote."""
 
 
-class Standing(StrEnum):
+class ConsistencyStatus(StrEnum):
     """The result of comparing this replica's state digest with the others'.
 
     - DIVERGED: The local state is wrong and is being replaced.
@@ -65,7 +65,7 @@ def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatu
     configuration = core.configuration
     return DriverStatus(
         id=core.id,
-        role=LEARNER if core.learns and core.role is Role.FOLLOWER else core.role.value,
+        role=LEARNER if core.is_learner and core.role is Role.FOLLOWER else core.role.value,
         term=core.term,
         leader=core.leader,
         commit_index=core.commit_index,
@@ -82,7 +82,7 @@ def status_of(core: Core, applied_index: int, *, disk_full: bool) -> DriverStatu
         progress=tuple(
             FollowerStatus(
                 id=peer,
-                pace=progress.pace.value,
+                pace=progress.state.value,
                 match_index=progress.match,
                 next_index=progress.next,
                 inflight_messages=progress.inflight_messages,

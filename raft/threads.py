@@ -17,9 +17,9 @@ class _Stop:
 class QueueThread(Generic[Item]):
     """One daemon thread and its queue; satisfies `raft.protocols.Worker`."""
 
-    def __init__(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> None:
+    def __init__(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> None:
         self._work = work
-        self._ended = ended
+        self._on_exit = on_exit
         self._queue: SimpleQueue[Item | _Stop] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -38,7 +38,7 @@ class QueueThread(Generic[Item]):
     def _run(self) -> None:
         while not isinstance(item := self._queue.get(), _Stop):
             self._work(item)
-        self._ended()
+        self._on_exit()
 
 
 class SystemThreads:
@@ -46,6 +46,6 @@ class SystemThreads:
 
     __slots__ = ()
 
-    def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> Worker[Item]:
+    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> Worker[Item]:
         """Create a worker thread without starting it."""
-        return QueueThread(name, work, ended)
+        return QueueThread(name, work, on_exit)

@@ -9,14 +9,14 @@ Invariant: a transfer blocks proposals for at most one election timeout.
 
 from __future__ import annotations
 
-from raft.effects import HandedOver, HandOverRefused
-from raft.events import HandOver
+from raft.effects import LeadershipTransferred, TransferRefused
+from raft.events import TransferLeadership
 from raft.messages import TimeoutNow
-from raft.progress import Pace
+from raft.progress import ProgressState
 from raft.state import NEVER_NS, State
 
 
-class Transfer:
+class LeadershipTransfer:
     """The leadership transfer in progress, if any. Concurrent requests share it.
 
     Attributes:
@@ -26,66 +26,66 @@ class Transfer:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._ids: list[int] = []
-        self._wanted: tuple[str, ...] | None = None
-        self._told: str | None = None
+        self._call_ids: list[int] = []
+        self._targets: tuple[str, ...] | None = None
+        self._transferee: str | None = None
         self.deadline_ns = NEVER_NS
-        self.closes_log = False
+        self.in_progress = False
 
-    def request(self, event: HandOver) -> None:
+    def request(self, event: TransferLeadership) -> None:
         """Start or join a transfer. Rejected if this replica is not the leader or no voter is eligible."""
         state = self._state
-        if not state.leads:
-            self._refuse([event.id], "not-leader")
-        elif self.closes_log:
-            self._ids.append(event.id)
+        if not state.is_leader:
+            self._reject([event.id], "not-leader")
+        elif self.in_progress:
+            self._call_ids.append(event.id)
         elif not self._begin((event.to,) if event.to else None):
-            self._refuse([event.id], "no-successor")
+            self._reject([event.id], "no-successor")
         else:
-            self._ids = [event.id]
+            self._call_ids = [event.id]
 
-    def prefer(self, wanted: tuple[str, ...] | None) -> None:
+    def try_transfer(self, targets: tuple[str, ...] | None) -> None:
         """Try to transfer leadership to one of `targets` (None: any voter), without a caller to notify."""
-        if not self.closes_log:
-            self._begin(wanted)
+        if not self.in_progress:
+            self._begin(targets)
 
-    def _begin(self, wanted: tuple[str, ...] | None) -> bool:
+    def _begin(self, targets: tuple[str, ...] | None) -> bool:
         """Start a transfer if any voter is eligible, and return whether it started."""
         state = self._state
-        if not self._successors(wanted):
+        if not self._successors(targets):
             return False
-        self._wanted, self._told = wanted, None
-        self.deadline_ns, self.closes_log = state.now_ns + state.timeout_ns, True
+        self._targets, self._transferee = targets, None
+        self.deadline_ns, self.in_progress = state.now_ns + state.timeout_ns, True
         return True
 
     def advance(self) -> None:
         """Continue, complete or time out the transfer. Called after every step of the core."""
         state = self._state
-        if not self.closes_log:
+        if not self.in_progress:
             return
         if state.leader is not None and state.leader != state.id:
-            state.effects += [HandedOver(each, state.leader) for each in self._ids]
-            self._over()
+            state.effects += [LeadershipTransferred(each, state.leader) for each in self._call_ids]
+            self._finish()
         elif state.now_ns >= self.deadline_ns:
-            self._refuse(self._ids, "no-successor")
-            self._over()
-        elif state.leads and self._told is None:
-            self._tell()
+            self._reject(self._call_ids, "no-successor")
+            self._finish()
+        elif state.is_leader and self._transferee is None:
+            self._send_timeout_now()
 
-    def _tell(self) -> None:
+    def _send_timeout_now(self) -> None:
         """Send `TimeoutNow` to the most recently heard voter that has the whole log, if there is one."""
         state = self._state
         last = state.log.last_index
-        ready = [peer for peer in self._successors(self._wanted) if state.progress[peer].match == last]
+        ready = [peer for peer in self._successors(self._targets) if state.progress[peer].match == last]
         if ready:
-            self._told = max(ready, key=lambda peer: (state.progress[peer].heard_ns, peer))
+            self._transferee = max(ready, key=lambda peer: (state.progress[peer].heard_ns, peer))
             leases = state.configuration is not None and state.configuration.lease_ns > 0
             # implies that earlier leases expired
             released = leases and state.log.term_at(state.commit_index) == state.term
             state.released_term = state.term if released else -1
-            state.send(self._told, TimeoutNow(state.term, released))
+            state.send(self._transferee, TimeoutNow(state.term, released))
 
-    def _successors(self, wanted: tuple[str, ...] | None) -> list[str]:
+    def _successors(self, targets: tuple[str, ...] | None) -> list[str]:
         """Return the other voters that replied within the election timeout and are not receiving a snapshot."""
         state = self._state
         configuration = state.configuration
@@ -95,14 +95,14 @@ class Transfer:
             peer
             for peer, progress in sorted(state.progress.items())
             if configuration.voters.get(peer) == progress.store
-            and progress.pace is not Pace.SNAPSHOT
+            and progress.state is not ProgressState.SNAPSHOT
             and progress.heard_ns >= since_ns
-            and (wanted is None or peer in wanted)
+            and (targets is None or peer in targets)
         ]
 
-    def _refuse(self, ids: list[int], code: str) -> None:
-        self._state.effects += [HandOverRefused(each, code, self._state.leader) for each in ids]
+    def _reject(self, ids: list[int], code: str) -> None:
+        self._state.effects += [TransferRefused(each, code, self._state.leader) for each in ids]
 
-    def _over(self) -> None:
-        self._ids, self._told = [], None
-        self.deadline_ns, self.closes_log = NEVER_NS, False
+    def _finish(self) -> None:
+        self._call_ids, self._transferee = [], None
+        self.deadline_ns, self.in_progress = NEVER_NS, False

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from raft.apply import Applier
-from raft.calls import Calls, change_refused, refusal
+from raft.calls import PendingCalls, membership_error, rejection_error
 from raft.changes import Change
 from raft.core import Core, CoreConfig, Recovered
 from raft.counters import Counters, quantile_ns
@@ -25,8 +25,8 @@ from raft.effects import (
     ChangeRefused,
     Committed,
     Diverged,
-    HandedOver,
-    HandOverRefused,
+    LeadershipTransferred,
+    TransferRefused,
     Installed,
     MembersChanged,
     Persist,
@@ -53,7 +53,7 @@ from raft.events import (
     ApplyDone,
     ChangeMembers,
     Event,
-    HandOver,
+    TransferLeadership,
     PeerGone,
     Persisted,
     Proposal,
@@ -65,12 +65,12 @@ from raft.events import (
 )
 from raft.lanes import Job
 from raft.messages import ENTRY_BYTES_MAX, Append, Message
-from raft.observe import Reporter
-from raft.outflow import PROPOSAL_OVERHEAD_BYTES, Outflow
-from raft.protocols import Clock, Dice, Observer, StateMachine, Transport
+from raft.observe import Tracer
+from raft.outflow import PROPOSAL_OVERHEAD_BYTES, WriteQueue
+from raft.protocols import Clock, Rng, Observer, StateMachine, Transport
 from raft.snapshotter import Snapshotter
 from raft.store.log_store import LogStore
-from raft.writer import Written
+from raft.writer import WriteResult
 
 TURN_NS = 2_000_000
 """Time limit of one turn. Remaining work is left for the next."""
@@ -82,7 +82,7 @@ _LATE_NS = 5_000_000
 _PAUSE_NS = 1_000_000
 
 
-class Turns:
+class RawNode:
     """Connect one replica's core to its state machine, store, transport and pending calls.
 
     Attributes:
@@ -98,18 +98,18 @@ class Turns:
         store: LogStore,
         transport: Transport,
         clock: Clock,
-        dice: Dice,
+        rng: Rng,
         machine: StateMachine,
         observer: Observer,
     ) -> None:
         assert config.store_id == store.store_id, "a core is bound to the store it votes with"
         found = store.recovered
         recovered = Recovered(found.hard_state, found.entries, found.base, found.snapshot)
-        self.core = Core(config, recovered, dice, clock.now_ns())
+        self.core = Core(config, recovered, rng, clock.now_ns())
         self.counters = Counters()
         self.applier = Applier(machine, clock, config.digest_every)
-        self.calls = Calls()
-        self.report = Reporter(observer, self.core)
+        self.calls = PendingCalls()
+        self.tracer = Tracer(observer, self.core)
         self.snapshots = Snapshotter(
             core=self.core,
             config=config,
@@ -119,7 +119,7 @@ class Turns:
             machine=machine,
             applier=self.applier,
             counters=self.counters,
-            report=self.report,
+            report=self.tracer,
             step=self._step,
         )
         self.digester = Digester(
@@ -130,7 +130,7 @@ class Turns:
             machine=machine,
             applier=self.applier,
             snapshots=self.snapshots,
-            report=self.report,
+            report=self.tracer,
             step=self._step,
         )
         self.on_role: list[Callable[[RoleChanged], None]] = []
@@ -138,49 +138,49 @@ class Turns:
         self._store = store
         self._transport = transport
         self._clock = clock
-        self._outflow = Outflow(store)
-        self.next_batch = self._outflow.begin
+        self._write_queue = WriteQueue(store)
+        self.next_batch = self._write_queue.begin
         self._inbox: deque[tuple[str, str, Message]] = deque()
         self._proposals: deque[Proposal] = deque()
         self._reads: dict[tuple[bool, int], list[int]] = {}
         self._snapshot_calls: list[tuple[int, int]] = []
         self._late_until_ns = 0
         self._writes = self.counters.writes.counts[:]
-        self._do: dict[type, Callable[[Any], None]] = {
-            Persist: self._outflow.persist,
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            Persist: self._write_queue.persist,
             Send: self._do_send,
             Apply: self.applier.add,
             ProposalAppended: self._do_proposal_appended,
-            ProposalRefused: self._do_refused,
+            ProposalRefused: self._do_rejected,
             ReadReady: self._do_read_ready,
-            ReadRefused: self._do_refused,
-            HandedOver: self._do_handed_over,
-            HandOverRefused: self._do_refused,
+            ReadRefused: self._do_rejected,
+            LeadershipTransferred: self._do_transferred,
+            TransferRefused: self._do_rejected,
             MembersChanged: self._do_members_changed,
-            ChangeRefused: self._do_refused,
+            ChangeRefused: self._do_rejected,
             RoleChanged: self._do_role,
-            TimeoutChanged: self.report.timeout,
-            SlowDisks: self.report.slow_disks,
+            TimeoutChanged: self.tracer.timeout,
+            SlowDisks: self.tracer.slow_disks,
             Reconfigured: self._do_reconfigured,
-            VoteCast: self.report.vote,
-            Appended: self.report.appended,
-            Committed: self.report.committed,
+            VoteCast: self.tracer.vote,
+            Appended: self.tracer.appended,
+            Committed: self.tracer.committed,
             SendChunk: self.snapshots.send_chunk,
-            TakeChunk: self.snapshots.take_chunk,
+            TakeChunk: self.snapshots.write_chunk,
             Restore: self._do_restore,
-            TakeSnapshot: self.snapshots.want,
+            TakeSnapshot: self.snapshots.request,
             TakeDigest: self.digester.take,
             Diverged: self.digester.diverged,
             Split: self.digester.split,
             Installed: self.snapshots.installed,
         }
-        self.digester.on_standing.append(self._answer_applied)
+        self.digester.on_consistency.append(self._resolve_applied)
         self.snapshots.recover()
         self.digester.recover()
 
     # -- inputs --
 
-    def take_message(self, sender: str, store: str, message: Message) -> None:
+    def queue_message(self, sender: str, store: str, message: Message) -> None:
         """Queue a message from `sender`, which runs on `store`. Drop it if the inbox is full."""
         if len(self._inbox) >= INBOX_MAX:
             self.counters.received_dropped += 1
@@ -194,31 +194,31 @@ class Turns:
         if len(self._proposals) >= PROPOSALS_WAITING_MAX:
             raise Overloaded("too many proposals are queued", hint="retry later")
 
-    def take_proposal(self, proposal: Proposal) -> None:
+    def queue_proposal(self, proposal: Proposal) -> None:
         """Queue a proposal for the next turn."""
         self._proposals.append(proposal)
 
-    def take_read(self, call_id: int, *, anywhere: bool, wait_ns: int) -> None:
+    def queue_read(self, call_id: int, *, anywhere: bool, wait_ns: int) -> None:
         """Queue a read for the next turn (see `ReadRequested`)."""
         self._reads.setdefault((anywhere, wait_ns), []).append(call_id)
 
-    def hand_over(self, call_id: int, to: str | None) -> None:
+    def transfer_leadership(self, call_id: int, to: str | None) -> None:
         """Start a leadership transfer. The call resolves to the new leader."""
-        self._step(HandOver(self._clock.now_ns(), call_id, to))
+        self._step(TransferLeadership(self._clock.now_ns(), call_id, to))
 
     def change_members(self, call_id: int, change: Change) -> None:
         """Start a membership change. The call resolves to the index of the resulting configuration."""
         self._step(ChangeMembers(self._clock.now_ns(), call_id, change))
 
-    def want_snapshot(self, call_id: int, index: int) -> None:
+    def request_snapshot(self, call_id: int, index: int) -> None:
         """Request a durable snapshot that covers the applied `index`. The call resolves to that snapshot."""
         self._snapshot_calls.append((index, call_id))
-        if not self._answer_snapshots():
-            self.snapshots.want(TakeSnapshot(index - 1))
+        if not self._resolve_snapshot_calls():
+            self.snapshots.request(TakeSnapshot(index - 1))
 
-    def _answer_snapshots(self) -> bool:
+    def _resolve_snapshot_calls(self) -> bool:
         """Resolve the calls that the latest snapshot satisfies, and return whether none remain."""
-        newest = self._store.snapshots.held[:1]
+        newest = self._store.snapshots.complete[:1]
         for index, call_id in self._snapshot_calls:
             if newest and newest[0].index >= index:
                 self.calls.done(call_id, newest[0])
@@ -231,16 +231,16 @@ class Turns:
         self._step_messages(self._clock.now_ns())
         self._step(PeerGone(self._clock.now_ns(), peer))
 
-    def unstepped(self) -> list[int]:
+    def queued_proposal_ids(self) -> list[int]:
         """Return the ids of the proposals that have not reached the core, and so cannot have been applied."""
         return [proposal.id for proposal in self._proposals]
 
     # -- turns -----------------------------------------------------------------------------------
 
     @property
-    def unfinished(self) -> bool:
+    def has_work(self) -> bool:
         """Whether another turn should run at once."""
-        return bool(self._inbox or self._proposals or self._reads or self.applier.waiting)
+        return bool(self._inbox or self._proposals or self._reads or self.applier.has_work)
 
     @property
     def deadline_ns(self) -> int:
@@ -276,48 +276,48 @@ class Turns:
         if now_ns >= self.core.next_deadline_ns():
             self._step(Tick(now_ns))
 
-    def written(self, written: Written) -> None:
+    def on_written(self, result: WriteResult) -> None:
         """Handle a finished write and send the messages that waited for it. Raises the write's error, if any."""
-        self.report.disk(written)
-        if written.error is not None:
-            raise written.error
-        self.counters.writes.observe(written.duration_ns)
-        self.counters.written_bytes += written.size_bytes
-        self._outflow.written(written.write)
-        end = written.last_term, written.last_index
-        self._step(Persisted(self._clock.now_ns(), written.write, *end, full=self._store.full))
-        for effect in self._outflow.released():
+        self.tracer.disk(result)
+        if result.error is not None:
+            raise result.error
+        self.counters.writes.observe(result.duration_ns)
+        self.counters.written_bytes += result.size_bytes
+        self._write_queue.written(result.write)
+        end = result.last_term, result.last_index
+        self._step(Persisted(self._clock.now_ns(), result.write, *end, full=self._store.full))
+        for effect in self._write_queue.released():
             self._transport.send(effect.to, effect.message)
 
-    def time_writes(self) -> None:
+    def report_write_latency(self) -> None:
         """Report the p99 write latency since the last call to the core."""
         before, self._writes = self._writes, self.counters.writes.counts[:]
         counts = [now - then for now, then in zip(self._writes, before, strict=True)]
         self._step(WritesTimed(self._clock.now_ns(), quantile_ns(counts, 0.99)))
 
-    def settle(self, started_ns: int) -> bool:
+    def apply_committed(self, started_ns: int) -> bool:
         """Apply committed entries, at least one batch, until the turn that started at `started_ns` runs out.
 
         Returns whether there are pending writes.
         """
         while True:
-            if self.applier.waiting:
-                self._apply_slice()
-            self.snapshots.consider()
-            self.digester.consider()
-            if not self.applier.waiting or self._clock.now_ns() - started_ns >= TURN_NS:
-                return bool(self._outflow.persists)
+            if self.applier.has_work:
+                self._apply_batch()
+            self.snapshots.maybe_snapshot()
+            self.digester.advance()
+            if not self.applier.has_work or self._clock.now_ns() - started_ns >= TURN_NS:
+                return bool(self._write_queue.persists)
 
-    def _apply_slice(self) -> None:
-        entries, results = self.applier.slice()
+    def _apply_batch(self) -> None:
+        entries, results = self.applier.apply_batch()
         for entry, result in zip(entries, results, strict=True):
             self.calls.applied_entry(entry.term, entry.index, result)
         self.counters.applied += len(entries)
-        self.report.applied(entries)
+        self.tracer.applied(entries)
         self._step(ApplyDone(self._clock.now_ns(), self.applier.index))
-        self._answer_applied()
+        self._resolve_applied()
 
-    def _answer_applied(self) -> None:
+    def _resolve_applied(self) -> None:
         """Resolve the calls that wait for an index that is now applied and readable."""
         self.calls.applied_upto(self.digester.usable_index)
 
@@ -330,13 +330,13 @@ class Turns:
     def job_done(self, job: Job) -> None:
         """Handle a finished job. Any exception is fatal to the replica."""
         self.snapshots.done(job)
-        self._answer_snapshots()
+        self._resolve_snapshot_calls()
 
     def _step(self, event: Event) -> None:
         self.counters.steps += 1
-        do = self._do
+        handlers = self._handlers
         for effect in self.core.step(event):
-            do[type(effect)](effect)
+            handlers[type(effect)](effect)
 
     def _step_messages(self, now_ns: int) -> None:
         inbox, until_ns = self._inbox, now_ns + TURN_NS
@@ -344,12 +344,12 @@ class Turns:
             sender, store, message = inbox.popleft()
             self.counters.received += 1
             if type(message) is Append and self._store.full:
-                message = self._outflow.without_room(message)
+                message = self._write_queue.strip_if_full(message)
             try:
                 self._step(Received(now_ns, sender, message, store))
             except ProtocolViolation as violation:
                 self.counters.received_dropped += 1
-                self.report.violation(sender, message, violation)
+                self.tracer.violation(sender, message, violation)
             if inbox:
                 now_ns = self._clock.now_ns()
 
@@ -357,53 +357,55 @@ class Turns:
         waiting = self._proposals
         batch = tuple([waiting.popleft() for _ in range(min(PROPOSALS_PER_STEP, len(waiting)))])
         self.counters.proposed += len(batch)
-        if self._store.full and not self._outflow.has_room(
+        if self._store.full and not self._write_queue.has_space(
             sum(len(one.data) + PROPOSAL_OVERHEAD_BYTES for one in batch)
         ):
             for proposal in batch:
-                self._do_refused(ProposalRefused(proposal.id, "disk-full", self.core.leader))
+                self._do_rejected(ProposalRefused(proposal.id, "disk-full", self.core.leader))
             return
         self._step(Proposed(self._clock.now_ns(), batch))
 
     # -- effects ---------------------------------------------------------------------------------
 
     def _do_send(self, effect: Send) -> None:
-        if not effect.after_persist or not self._outflow.hold(effect):
+        if not effect.after_persist or not self._write_queue.hold(effect):
             self._transport.send(effect.to, effect.message)
 
     def _do_proposal_appended(self, effect: ProposalAppended) -> None:
         self.calls.appended(effect.id, effect.term, effect.index)
 
-    def _do_handed_over(self, effect: HandedOver) -> None:
-        self.report.note(f"leadership was transferred to {effect.leader}")
+    def _do_transferred(self, effect: LeadershipTransferred) -> None:
+        self.tracer.note(f"leadership was transferred to {effect.leader}")
         self.calls.done(effect.id, effect.leader)
 
     def _do_members_changed(self, effect: MembersChanged) -> None:
         self.calls.done(effect.id, effect.index)
 
     def _do_reconfigured(self, effect: Reconfigured) -> None:
-        self.report.configuration(effect)
+        self.tracer.configuration(effect)
         for callback in self.on_members:
             callback()
 
-    def _do_refused(self, effect: ProposalRefused | ReadRefused | HandOverRefused | ChangeRefused) -> None:
+    def _do_rejected(self, effect: ProposalRefused | ReadRefused | TransferRefused | ChangeRefused) -> None:
         self.counters.refused += 1
         why = effect.why if isinstance(effect, ChangeRefused) else ""
-        self.calls.fail(effect.id, change_refused(effect.code, why) if why else refusal(effect.code, effect.leader))
+        self.calls.fail(
+            effect.id, membership_error(effect.code, why) if why else rejection_error(effect.code, effect.leader)
+        )
 
     def _do_read_ready(self, effect: ReadReady) -> None:
         self.counters.lease_reads += effect.by_lease
         self.calls.wait_applied(effect.id, effect.index)
-        self._answer_applied()
+        self._resolve_applied()
 
     def _do_restore(self, effect: Restore) -> None:
         self.snapshots.restore(effect)
         self.digester.restored()
         self.calls.skipped(effect.snapshot.index)
-        self._answer_applied()
+        self._resolve_applied()
 
     def _do_role(self, effect: RoleChanged) -> None:
         self.counters.elections += effect.role is Role.LEADER
-        self.report.role(effect)
+        self.tracer.role(effect)
         for callback in self.on_role:
             callback(effect)

@@ -25,7 +25,7 @@ class Batch(Struct, frozen=True):
     base: Base | None = None
 
 
-class Written(Struct, frozen=True):
+class WriteResult(Struct, frozen=True):
     """The result of writing a batch.
 
     `last_term` and `last_index` give the end of the log on disk. `duration_ns` is measured from submission. `error` is
@@ -63,7 +63,7 @@ def merge(persists: Sequence[Persist]) -> Batch:
     return Batch(persists[-1].write, hard_state, entries, base)
 
 
-class Writer:
+class LogWriter:
     """The thread that appends to the log, one batch at a time. It calls `done` with each result."""
 
     def __init__(
@@ -71,14 +71,14 @@ class Writer:
         store: LogStore,
         clock: Clock,
         threads: Threads,
-        done: Callable[[Written], None],
-        ended: Callable[[], None],
+        done: Callable[[WriteResult], None],
+        on_exit: Callable[[], None],
     ) -> None:
         self._store = store
         self._clock = clock
         self._done = done
         self._submitted_ns = 0
-        self._thread = threads.worker("raft-writer", self._work, ended)
+        self._thread = threads.worker("raft-writer", self._work, on_exit)
 
     def start(self) -> None:
         """Start the thread."""
@@ -96,18 +96,18 @@ class Writer:
     def _work(self, batch: Batch) -> None:
         self._done(self._write(batch))
 
-    def _write(self, batch: Batch) -> Written:
+    def _write(self, batch: Batch) -> WriteResult:
         store = self._store
         size, error = 0, None
         try:
             size = store.append(batch.hard_state, batch.entries, batch.base)
         except BaseException as raised:
             error = raised
-        took = self._clock.now_ns() - self._submitted_ns
-        return Written(batch.write, store.last_term, store.last_index, size, took, error)
+        duration_ns = self._clock.now_ns() - self._submitted_ns
+        return WriteResult(batch.write, store.last_term, store.last_index, size, duration_ns, error)
 
 
-class Filler:
+class SegmentPreallocator:
     """The thread that creates the next log segment while the current one is being written."""
 
     def __init__(
@@ -115,11 +115,11 @@ class Filler:
         store: LogStore,
         threads: Threads,
         done: Callable[[BaseException | None], None],
-        ended: Callable[[], None],
+        on_exit: Callable[[], None],
     ) -> None:
         self._store = store
         self._done = done
-        self._thread = threads.worker("raft-filler", self._work, ended)
+        self._thread = threads.worker("raft-filler", self._work, on_exit)
         self.busy = False
 
     def start(self) -> None:

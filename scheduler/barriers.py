@@ -4,14 +4,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from raft.errors import NoQuorum
-from scheduler.rounds import Rounds
+from scheduler.rounds import Batcher
 
 ROUND_S = 1.5
 """Timeout of one quorum round. All callers in a failed round get its error."""
 ROUND_GAP_S = 0.05
 
 
-class Barriers:
+class ReadBarriers:
     """Share one ReadIndex quorum round among concurrent linearizable reads.
 
     A caller only joins a round that starts after its request (Raft dissertation §6.4).
@@ -22,7 +22,7 @@ class Barriers:
 
     def __init__(self, confirm: Callable[[float], Awaitable[int]]) -> None:
         self._confirm = confirm
-        self._rounds = Rounds(self._round, gap_s=ROUND_GAP_S)
+        self._rounds = Batcher(self._round, gap_s=ROUND_GAP_S)
 
     async def wait(self, *, timeout_s: float) -> int:
         """Return a locally applied index that was confirmed by a round started after this call.
@@ -33,7 +33,7 @@ class Barriers:
         """
         try:
             async with asyncio.timeout(timeout_s):
-                return await self._rounds.ask(None)
+                return await self._rounds.submit(None)
         except TimeoutError:
             raise NoQuorum(
                 f"no majority confirmed the read within {timeout_s:g} s",

@@ -21,12 +21,12 @@ Change = tuple[str, dict[str, Any]]
 _encoder = msgspec.json.Encoder()
 
 
-def lines(changes: Iterable[tuple[int, Change]]) -> bytes:
+def encode_lines(changes: Iterable[tuple[int, Change]]) -> bytes:
     """Encode (log index, change) pairs as JSON lines."""
     return _encoder.encode_lines([{"v": 1, "k": kind, "index": index, **fields} for index, (kind, fields) in changes])
 
 
-class Changelog:
+class EventBroker:
     """A ring buffer of state changes, ordered by log index.
 
     Args:
@@ -38,7 +38,7 @@ class Changelog:
         """(log index, number of changes, encoded lines)"""
         self._count = 0
         self._changes_max = changes_max
-        self._forgotten = 0
+        self._dropped_index = 0
         self._last = 0
         self._woken: asyncio.Event | None = None
         """Set by the next `wake`. None while no subscriber is waiting."""
@@ -49,19 +49,19 @@ class Changelog:
         return self._last
 
     @property
-    def forgotten_index(self) -> int:
+    def dropped_index(self) -> int:
         """Changes up to and including this index are no longer available."""
-        return self._forgotten
+        return self._dropped_index
 
     def add(self, index: int, changes: Sequence[Change]) -> None:
         """Append the changes made by the entry at `index`. Indexes must increase."""
         assert index > self._last, "changes arrive in log order"
         self._last = index
         if changes:
-            self._ring.append((index, len(changes), lines((index, change) for change in changes)))
+            self._ring.append((index, len(changes), encode_lines((index, change) for change in changes)))
             self._count += len(changes)
         while self._count > self._changes_max and len(self._ring) > 1:
-            self._forgotten, dropped, _ = self._ring.popleft()
+            self._dropped_index, dropped, _ = self._ring.popleft()
             self._count -= dropped
 
     def skip(self, index: int) -> None:
@@ -69,7 +69,7 @@ class Changelog:
         assert index >= self._last, "the state never goes back"
         self._ring.clear()
         self._count = 0
-        self._last = self._forgotten = index
+        self._last = self._dropped_index = index
 
     def wake(self) -> None:
         """Wake the subscribers. Called once per applied batch."""
@@ -83,14 +83,14 @@ class Changelog:
         Returns:
             (last index, number of changes, encoded lines), or (`index`, 0, b"") if there are none.
         """
-        count, found = 0, []
+        count, chunks = 0, []
         for at in range(self._position(index), len(self._ring)):
             index, changes, data = self._ring[at]
-            found.append(data)
+            chunks.append(data)
             count += changes
             if count >= limit:
                 break
-        return index, count, b"".join(found)
+        return index, count, b"".join(chunks)
 
     async def wait(self, index: int, timeout_s: float) -> bool:
         """Wait for an index above `index` or for the next `wake`. Returns False on timeout."""

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.errors import REASON_MAX, BadCommand, CommandTooNew
 from scheduler.model import (
     AT_ONCE,
@@ -19,7 +19,7 @@ from scheduler.model import (
     LABELS_MAX,
     NO_GPUS,
     NO_RULES,
-    ONCE,
+    NO_CRON,
     OUT_OF_SERVICE,
     TAINTS_MAX,
     Capacity,
@@ -320,7 +320,7 @@ class SetNamespace(Struct, frozen=True, gc=False, array_like=True, tag=60):
     weight: Annotated[int, Meta(ge=0, le=WEIGHT_MAX)]
     """The fair-share weight, or 0 to keep the current one."""
     time_ms: TimeMs
-    afresh: bool = False
+    reset: bool = False
     """Reset to no quota and weight 1 first."""
 
 
@@ -367,7 +367,7 @@ class SetProfile(Struct, frozen=True, gc=False, array_like=True, tag=62):
     time_ms: TimeMs
 
 
-class Rollout(Struct, frozen=True, gc=False, array_like=True):
+class RolloutTarget(Struct, frozen=True, gc=False, array_like=True):
     """A job whose rollout may advance. Ignored unless the job is still at `version`."""
 
     job: str
@@ -377,7 +377,7 @@ class Rollout(Struct, frozen=True, gc=False, array_like=True):
 class RollOut(Struct, frozen=True, gc=False, array_like=True, tag=44):
     """Advance the rollouts of these jobs. The state machine selects the allocations to replace."""
 
-    jobs: tuple[Rollout, ...]
+    jobs: tuple[RolloutTarget, ...]
     time_ms: TimeMs
 
 
@@ -489,7 +489,7 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
             return 8
         case Evict():
             return 7
-        case SubmitJob(job=job) if job.stays_s:
+        case SubmitJob(job=job) if job.shortest_toleration_s:
             return 7
         case RegisterNode(capacity=capacity, pool=pool) if (
             capacity.storage_bytes or capacity.extended or pool != DEFAULT_POOL
@@ -511,7 +511,7 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
             return 5
         case SetNamespace() | StartRuns() | Reserve() | SetPool() | RemovePool() | SetProfile():
             return 6
-        case SubmitJob(job=job) if job.cron != ONCE:
+        case SubmitJob(job=job) if job.cron != NO_CRON:
             return 6
         case SubmitJob(job=job) if job.gang or job.preemption == "Never":
             return 5
@@ -533,10 +533,10 @@ def version_of(command: Command | AcquireLock | ReleaseLock) -> int:
 
 def decode(data: bytes) -> Command:
     """Inverse of `encode`. Raises like `decode_envelope`."""
-    return opened(data).command
+    return decode_envelope(data).command
 
 
-def opened(data: bytes) -> Envelope:
+def decode_envelope(data: bytes) -> Envelope:
     """Decode a command together with the version whose rules apply to it.
 
     Raises:
@@ -545,10 +545,10 @@ def opened(data: bytes) -> Envelope:
     """
     try:
         envelope = _decoder.decode(data)
-    except UNREADABLE:
-        _check(_version_in(data))
+    except DECODE_ERRORS:
+        _check_version(_version_in(data))
         raise
-    _check(envelope.version)
+    _check_version(envelope.version)
     return envelope
 
 
@@ -556,11 +556,11 @@ def _version_in(data: bytes) -> int:
     """Return the version of an undecodable command, or 0 if the data is not a command."""
     try:
         return _version_decoder.decode(data)[0]
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return 0
 
 
-def _check(version: int) -> None:
+def _check_version(version: int) -> None:
     if version > VERSION:
         raise CommandTooNew(
             f"the log holds a command of version {version}, but this replica supports up to {VERSION}",

@@ -16,9 +16,9 @@ import numpy as np
 
 from scheduler.commands import Move, Placement
 from scheduler.engine import filters, gpus, profiles
-from scheduler.engine.decision import preferences
+from scheduler.engine.decision import preference_scores
 from scheduler.evaluations import next_attempt
-from scheduler.state import State, moving
+from scheduler.state import FSM, moving
 from scheduler.state.jobs import JobRecord
 from scheduler.state.reserving import JOBS_MAX, KINDS_MAX, NODES_MAX, TURN_MS, starving
 from scheduler.state.views import request_for
@@ -26,28 +26,32 @@ from scheduler.state.views import request_for
 T = TypeVar("T")
 
 
-def search(state: State, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Move | None]:
+def search(state: FSM, now_ms: int, absent: Sequence[str] = ()) -> Iterator[Move | None]:
     """Yield the moves that are possible at `now_ms` (Unix milliseconds), and None wherever the caller should pause.
 
     One search covers a bounded number of request classes and nodes. Later searches rotate through the rest. Nothing
     moves from or to the `absent` nodes.
     """
-    books = state.books
-    if not books.jobs.waiting or books.nodes.gpus.free(len(books.nodes)) is None or moving.limit_fault(books, now_ms):
+    store = state.store
+    if (
+        not store.jobs.pending
+        or store.nodes.gpus.free(len(store.nodes)) is None
+        or moving.check_rate_limit(store, now_ms)
+    ):
         return
-    kinds: dict[Hashable, tuple[JobRecord, int]] = {}
-    for job, ordinals in starving(books, now_ms, partial(moving.may_ask, books)):
-        kinds.setdefault(_kind(state, job), (job, ordinals[0]))
-    if len(books.jobs.waiting) > JOBS_MAX:  # scanning the queue counts as a step, even without GPU requests
+    classes: dict[Hashable, tuple[JobRecord, int]] = {}
+    for job, ordinals in starving(store, now_ms, partial(moving.may_trigger_move, store)):
+        classes.setdefault(_job_class(state, job), (job, ordinals[0]))
+    if len(store.jobs.pending) > JOBS_MAX:  # scanning the queue counts as a step, even without GPU requests
         yield None
-    some, turn = _page(list(kinds.values()), KINDS_MAX, now_ms // TURN_MS)
-    look = _Look(state, now_ms, absent)
-    for job, ordinal in some:
+    selected, turn = _page(list(classes.values()), KINDS_MAX, now_ms // TURN_MS)
+    finder = _Search(state, now_ms, absent)
+    for job, ordinal in selected:
         yield None
-        with books.jobs.guard(job, "planning a migration"):
-            for slot in _page(look.sources(job), NODES_MAX, turn)[0]:
+        with store.jobs.guard(job, "planning a migration"):
+            for slot in _page(finder.sources(job), NODES_MAX, turn)[0]:
                 yield None
-                yield from look.moves_off(slot, job, ordinal)
+                yield from finder.moves_from(slot, job, ordinal)
 
 
 def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
@@ -56,17 +60,21 @@ def _page(items: list[T], size: int, turn: int) -> tuple[list[T], int]:
     return items[page * size : (page + 1) * size], rounds
 
 
-def _kind(state: State, job: JobRecord) -> Hashable:
+def _job_class(state: FSM, job: JobRecord) -> Hashable:
     """Return a key shared by jobs that fit on the same nodes. If any job has affinity rules, each job is its own
     class.
     """
-    return job.id if state.books.jobs.ruled else (job.wants, job.spec.priority, job.spec.rules.node_preferences)
+    return (
+        job.id
+        if state.store.jobs.with_workload_rules
+        else (job.feasibility_key, job.spec.priority, job.spec.rules.node_preferences)
+    )
 
 
-class _Look:
+class _Search:
     """One search, with a cache of target nodes per job class."""
 
-    def __init__(self, state: State, now_ms: int, absent: Sequence[str]) -> None:
+    def __init__(self, state: FSM, now_ms: int, absent: Sequence[str]) -> None:
         self._state = state
         self._now_ms = now_ms
         self._absent = absent
@@ -74,51 +82,51 @@ class _Look:
 
     def sources(self, job: JobRecord) -> list[int]:
         """Return the nodes where the job would fit if they were empty, by GPU shortfall. Empty if it already fits."""
-        world, asked = self._state.world(self._absent), job.spec.gpu_thousandths
+        world, requested = self._state.cluster_view(self._absent), job.spec.gpu_thousandths
         request = request_for(job, world.resources)
         if world.gpus is None or (filters.verdicts(world, request, world.used) == filters.FITS).any():
             return []
-        admits = world.ready & world.present & filters.large_enough(world, request.need)
-        for passes in filters.by_marks(world, request):
-            admits &= passes
-        slots = np.array(self._state.books.nodes.gpus.slots(gpus.asked(asked)[0]), dtype=np.int64)
-        slots = slots[admits[slots]]
-        found: list[int] = slots[np.lexsort((slots, gpus.missing(world.gpus[slots], asked)))].tolist()
+        eligible = world.ready & world.present & filters.large_enough(world, request.need)
+        for passes in filters.static_masks(world, request):
+            eligible &= passes
+        slots = np.array(self._state.store.nodes.gpus.slots(gpus.split_request(requested)[0]), dtype=np.int64)
+        slots = slots[eligible[slots]]
+        found: list[int] = slots[np.lexsort((slots, gpus.missing(world.gpus[slots], requested)))].tolist()
         return found
 
-    def moves_off(self, slot: int, job: JobRecord, ordinal: int) -> Iterator[Move | None]:
+    def moves_from(self, slot: int, job: JobRecord, ordinal: int) -> Iterator[Move | None]:
         """For each movable allocation on a node, yield its move if that lets the job fit."""
-        books = self._state.books
-        there = [(books.job_of(row), books.attempts.ordinal[row], at) for row, at in books.nodes.rows[slot].items()]
-        movable = [each for each in there if moving.may_move(books, each[0], job)]
-        for mover, number, epoch in sorted(movable, key=lambda each: (_harm(each[0]), each[1])):
-            if (kind := _kind(self._state, mover)) not in self._targets:
-                with books.jobs.guard(mover, "planning a migration"):
-                    self._targets[kind] = self._best_two(mover)
+        store = self._state.store
+        running = [(store.job_of(row), store.attempts.ordinal[row], at) for row, at in store.nodes.rows[slot].items()]
+        movable = [each for each in running if moving.may_move(store, each[0], job)]
+        for candidate, number, epoch in sorted(movable, key=lambda each: (_disruption(each[0]), each[1])):
+            if (job_class := _job_class(self._state, candidate)) not in self._targets:
+                with store.jobs.guard(candidate, "planning a migration"):
+                    self._targets[job_class] = self._best_two(candidate)
                 yield None
-            if elsewhere := [target for target in self._targets[kind] if target != slot]:
-                helped = self._placement(job, ordinal, slot, ((mover.allocation(number), epoch),))
-                move = Move(helped, self._placement(mover, number, elsewhere[0]), self._now_ms)
-                yield None if moving.fault(books, move) else move
+            if targets := [target for target in self._targets[job_class] if target != slot]:
+                helped = self._placement(job, ordinal, slot, ((candidate.allocation(number), epoch),))
+                move = Move(helped, self._placement(candidate, number, targets[0]), self._now_ms)
+                yield None if moving.check_move(store, move) else move
 
-    def _best_two(self, mover: JobRecord) -> list[int]:
+    def _best_two(self, candidate: JobRecord) -> list[int]:
         """Return the two best nodes for one more allocation of a job. One may be its current node."""
-        books, world = self._state.books, self._state.world(self._absent)
-        request = request_for(mover, world.resources)
-        fits = filters.verdicts(world, request, books.reservations.used_for(mover, world.used)) == filters.FITS
+        store, world = self._state.store, self._state.cluster_view(self._absent)
+        request = request_for(candidate, world.resources)
+        fits = filters.verdicts(world, request, store.reservations.used_for(candidate, world.used)) == filters.FITS
         if not len(slots := np.flatnonzero(fits)):
             return []
-        totals = profiles.totals(world, request, world.used, preferences(world, request, fits))
+        totals = profiles.totals(world, request, world.used, preference_scores(world, request, fits))
         best = slots[np.argsort(-totals[slots], kind="stable")][:NODES_MAX].tolist()
-        return list(islice((slot for slot in best if moving.is_calm(books, slot)), 2))
+        return list(islice((slot for slot in best if moving.is_stable(store, slot)), 2))
 
     def _placement(
         self, job: JobRecord, ordinal: int, slot: int, victims: tuple[tuple[str, int], ...] | None = None
     ) -> Placement:
-        entry, attempt = self._state.books.nodes.entries[slot], next_attempt(self._state, job, ordinal)
+        entry, attempt = self._state.store.nodes.entries[slot], next_attempt(self._state, job, ordinal)
         return Placement(job.allocation(ordinal), attempt, job.version, entry.node, entry.generation, victims)
 
 
-def _harm(mover: JobRecord) -> tuple[int, ...]:
+def _disruption(candidate: JobRecord) -> tuple[int, ...]:
     """Return a sort key for the least disruptive move: lower priority, then replicated, then smaller, then newer."""
-    return mover.spec.priority, mover.replicas == 1, mover.spec.gpu_thousandths, -mover.number
+    return candidate.spec.priority, candidate.replicas == 1, candidate.spec.gpu_thousandths, -candidate.number

@@ -19,11 +19,11 @@ def _seconds(milliseconds: int) -> int:
     return milliseconds // 1000
 
 
-def _bound(failures: int) -> int | None:
+def _backoff_limit(failures: int) -> int | None:
     return None if failures < 0 else failures
 
 
-_WRITTEN: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
+_FORMATTED: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "cpu_millicores": ("resources.requests.cpu", format_cpu),
     "memory_bytes": ("resources.requests.memory", format_memory),
     "pids": ("resources.requests.pids", int),
@@ -35,7 +35,7 @@ _WRITTEN: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "grace_s": ("terminationGracePeriodSeconds", int),
     "active_deadline_s": ("activeDeadlineSeconds", int),
     "restart_policy": ("restartPolicy", str),
-    "backoff_limit": ("backoffLimit", _bound),
+    "backoff_limit": ("backoffLimit", _backoff_limit),
     "preemption": ("preemptionPolicy", str),
     "profile": ("schedulerName", str),
     "available_min": ("disruptionBudget.minAvailable", int),
@@ -64,29 +64,29 @@ _RENAMED: Final = {
 """Path prefixes with another name in the job file. The rest of the path is kept."""
 
 
-def differences(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
+def diff_jobs(before: ResolvedJob, after: ResolvedJob) -> list[dict[str, Any]]:
     """Return ``{field, before, after}`` for each changed field, in declaration order."""
-    return list(_between("", before, after))
+    return list(_diff("", before, after))
 
 
-def _between(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
+def _diff(path: str, before: Any, after: Any) -> Iterator[dict[str, Any]]:
     if before == after:
         return
     if isinstance(before, Struct) and type(before) is type(after):
         for field in before.__struct_fields__:
             inner = path if field in _INLINE else f"{path}{field}."
-            yield from _between(inner, getattr(before, field), getattr(after, field))
+            yield from _diff(inner, getattr(before, field), getattr(after, field))
     elif isinstance(before, dict) and isinstance(after, dict):
         for key in sorted({**before, **after}):
-            yield from _between(f"{path}{key}.", before.get(key), after.get(key))
+            yield from _diff(f"{path}{key}.", before.get(key), after.get(key))
     else:
-        name, spell = _WRITTEN.get(path.rstrip("."), ("", msgspec.to_builtins))
-        yield {"field": name or _renamed(path.rstrip(".")), "before": spell(before), "after": spell(after)}
+        name, formatter = _FORMATTED.get(path.rstrip("."), ("", msgspec.to_builtins))
+        yield {"field": name or _renamed(path.rstrip(".")), "before": formatter(before), "after": formatter(after)}
 
 
 def _renamed(path: str) -> str:
     """Return the job file's name for a path that is not in `_FORMATTED`."""
-    for ours, theirs in _RENAMED.items():
-        if path == ours or path.startswith(f"{ours}."):
-            return theirs + path[len(ours) :]
+    for internal, external in _RENAMED.items():
+        if path == internal or path.startswith(f"{internal}."):
+            return external + path[len(internal) :]
     return path

@@ -22,11 +22,11 @@ GPU: Final = "gpu"
 
 def vector(amounts: Capacity, resources: Sequence[str] = RESOURCES) -> tuple[int, ...]:
     """Return the amounts in the order of `resources`, which must start with `RESOURCES`. Others are dropped."""
-    always = (amounts.cpu_millicores, amounts.memory_bytes, amounts.pids, amounts.storage_bytes)
+    built_in = (amounts.cpu_millicores, amounts.memory_bytes, amounts.pids, amounts.storage_bytes)
     if len(resources) == EXTENDED_FROM:
-        return always
+        return built_in
     extended = amounts.extended
-    return (*always, *[extended.get(name, 0) for name in resources[EXTENDED_FROM:]])
+    return (*built_in, *[extended.get(name, 0) for name in resources[EXTENDED_FROM:]])
 
 
 def amounts_of(vector: Sequence[int], resources: Sequence[str]) -> Capacity:
@@ -38,7 +38,7 @@ def amounts_of(vector: Sequence[int], resources: Sequence[str]) -> Capacity:
     return Capacity(cpu, memory, pids, storage, dict(sorted(extended.items())))
 
 
-def shown(amounts: Capacity) -> dict[str, int]:
+def capacity_fields(amounts: Capacity) -> dict[str, int]:
     """Return the amounts as shown in the API and the trace, with units in the keys."""
     return {
         "cpu_millicores": amounts.cpu_millicores,
@@ -49,17 +49,17 @@ def shown(amounts: Capacity) -> dict[str, int]:
     }
 
 
-def need_of(job: ResolvedJob) -> Capacity:
+def requests_of(job: ResolvedJob) -> Capacity:
     """Return the resources that one allocation of a job requests, excluding GPUs and ports."""
     return Capacity(job.cpu_millicores, job.memory_bytes, job.pids, job.storage_bytes, job.extended)
 
 
-def booked(job: ResolvedJob) -> dict[str, int]:
+def requests_by_name(job: ResolvedJob) -> dict[str, int]:
     """Return the non-zero requests of one allocation of a job, by resource name."""
-    return named(need_of(job), job.gpu_thousandths)
+    return amounts_by_name(requests_of(job), job.gpu_thousandths)
 
 
-def named(need: Capacity, gpu_thousandths: int) -> dict[str, int]:
+def amounts_by_name(need: Capacity, gpu_thousandths: int) -> dict[str, int]:
     """Return the non-zero amounts by resource name."""
     amounts = dict(zip(RESOURCES, vector(need), strict=True)) | need.extended | {GPU: gpu_thousandths}
     return {name: amount for name, amount in amounts.items() if amount}

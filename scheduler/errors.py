@@ -84,12 +84,12 @@ class NeverFits(SkerryError):
     code = "never-fits"
 
     @classmethod
-    def because(cls, job: str, misfit: dict[str, Any]) -> NeverFits:
+    def because(cls, job: str, infeasible: dict[str, Any]) -> NeverFits:
         """Build the error from the result of `check_feasible`."""
-        nearest = misfit.get("nearest")
-        near = f"nearest is node {nearest['node']}: {nearest['change']}" if nearest else "add a larger node"
-        details = {key: value for key, value in misfit.items() if key != "reason"}
-        return cls(f"{job} can never run: {misfit['reason']}", hint=near, **details)
+        nearest = infeasible.get("nearest")
+        hint = f"nearest is node {nearest['node']}: {nearest['change']}" if nearest else "add a larger node"
+        details = {key: value for key, value in infeasible.items() if key != "reason"}
+        return cls(f"{job} can never run: {infeasible['reason']}", hint=hint, **details)
 
 
 class JobNotFound(SkerryError):
@@ -135,7 +135,7 @@ class TraceNotFound(SkerryError):
     code = "no-such-trace"
 
 
-class RefusedByState(SkerryError):
+class CommandRejected(SkerryError):
     """The command was committed, but the state machine rejected it, so it had no effect.
 
     With `in_doubt`, an earlier attempt of the same request may have taken effect and caused the rejection.
@@ -148,7 +148,7 @@ class RefusedByState(SkerryError):
             self.outcome = "unknown"  # type: ignore[misc]
 
 
-class Forgotten(SkerryError):
+class SessionExpired(SkerryError):
     """A client session has ended or no longer remembers a request. An earlier try may have taken effect."""
 
     code = "session-expired"
@@ -159,7 +159,7 @@ class Forgotten(SkerryError):
         self.code = code  # type: ignore[misc]  # set per instance
 
 
-class Undecided(SkerryError):
+class SessionExpiring(SkerryError):
     """A client session cannot be renewed because its expiry is being committed."""
 
     code = "session-undecided"

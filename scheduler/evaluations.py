@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec import Struct
 
-from scheduler.lifecycle import HOLDING, backoff_ms, starts_again
+from scheduler.lifecycle import HOLDING, backoff_ms, should_restart
 from scheduler.model import AllocationState, RestartPolicy
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class _HasTables(Protocol):
     """The part of the FSM that is read here. The FSM imports this module, so it cannot be named."""
 
     @property
-    def books(self) -> _Tables: ...
+    def store(self) -> _Tables: ...
 
 
 class Pending(Struct, frozen=True):
@@ -55,7 +55,7 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
       5. Now, if the attempt belongs to an earlier revision or run, or was stopped on purpose.
       6. Otherwise the restart policy decides, with a backoff from the committed exit time.
     """
-    if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_its_time or job.gang_failed:
+    if job.stopped or job.quarantine or ordinal >= job.replicas or job.awaits_first_run or job.gang_failed:
         return None
     row = job.newest_row(ordinal)
     if row < 0:
@@ -63,13 +63,13 @@ def due_ms(job: JobRecord, attempts: AttemptTable, ordinal: int) -> int | None:
     state = attempts.state(row)
     if state in HOLDING:
         return None
-    superseded = not job.is_present(attempts.version[row], attempts.epoch[row]) or attempts.stop_index[row] > 0
+    superseded = not job.is_current(attempts.version[row], attempts.epoch[row]) or attempts.stop_index[row] > 0
     if state is AllocationState.UNKNOWN:
-        may = attempts.is_abandoned(row)
-        return 0 if may and (superseded or job.policy is not RestartPolicy.NEVER) else None
+        replaceable = attempts.is_abandoned(row)
+        return 0 if replaceable and (superseded or job.policy is not RestartPolicy.NEVER) else None
     if superseded:
         return 0
-    if not starts_again(job.policy, state, attempts.failures[row], job.spec.backoff_limit):
+    if not should_restart(job.policy, state, attempts.failures[row], job.spec.backoff_limit):
         return None
     return attempts.ended_ms[row] + backoff_ms(attempts.streak[row])
 
@@ -80,36 +80,36 @@ def pending(state: _HasTables, now_ms: int, *, limit: int = 1024) -> list[Pendin
     Higher priorities come first. Jobs of equal priority take turns of `FAIR_SHARE` allocations, so that a huge job does
     not starve a small one.
     """
-    jobs, taken = state.books.jobs, list[Pending]()
+    jobs, taken = state.store.jobs, list[Pending]()
     jobs.promote(now_ms)
-    for priority in jobs.lines.priorities():
-        _take_turns(state, [jobs.by_id[job] for job in jobs.lines.of(priority)], taken, limit)
+    for priority in jobs.queue.priorities():
+        _round_robin(state, [jobs.by_id[job] for job in jobs.queue.of(priority)], taken, limit)
     return taken
 
 
-def _take_turns(state: _HasTables, jobs: Sequence[JobRecord], taken: list[Pending], limit: int) -> None:
-    queues = [(job, job.waiting.ready()) for job in jobs]
+def _round_robin(state: _HasTables, jobs: Sequence[JobRecord], taken: list[Pending], limit: int) -> None:
+    queues = [(job, job.pending.ready()) for job in jobs]
     while queues and len(taken) < limit:
-        again = []
+        unfinished = []
         for job, ready in queues:
-            room = min(FAIR_SHARE, limit - len(taken))
+            quantum = min(FAIR_SHARE, limit - len(taken))
             before = len(taken)
             for ordinal in ready:
                 taken.append(Pending(job.id, job.allocation(ordinal), next_attempt(state, job, ordinal), 0))
-                if len(taken) - before >= room:
-                    again.append((job, ready))
+                if len(taken) - before >= quantum:
+                    unfinished.append((job, ready))
                     break
             if len(taken) >= limit:
                 return
-        queues = again
+        queues = unfinished
 
 
 def next_attempt(state: _HasTables, job: JobRecord, ordinal: int) -> int:
     """Return the number of the next attempt, starting at 1."""
     row = job.newest_row(ordinal)
-    return 1 if row < 0 else state.books.attempts.attempt[row] + 1
+    return 1 if row < 0 else state.store.attempts.attempt[row] + 1
 
 
 def next_due_ms(state: _HasTables) -> int | None:
     """Return when the earliest backoff ends, in Unix milliseconds, or None if there is none."""
-    return state.books.jobs.lines.next_due_ms()
+    return state.store.jobs.queue.next_due_ms()

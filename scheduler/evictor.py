@@ -5,32 +5,32 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from scheduler.housekeeping import Housekeeper
-from scheduler.state.evicting import due
+from scheduler.housekeeping import Controller
+from scheduler.state.evicting import eviction_due
 
 IDLE_S = 30.0
 """Maximum sleep, in case the wall clock was changed."""
 PAUSE_S = 0.2
 """Minimum time between two passes."""
-NODES_AT_ONCE = 64
+NODES_PER_BATCH = 64
 """Nodes checked before yielding to the event loop."""
 
 
-class Evictor(Housekeeper):
+class EvictionController(Controller):
     """Propose evictions when ``tolerationSeconds`` runs out."""
 
     def applied(self, index: int) -> None:
         """Wake the loop if there are both tainted nodes and jobs with time-limited tolerations."""
-        if self._state.books.jobs.lingering and self._state.books.nodes.evicting:
-            self._woken.ring()
+        if self._state.store.jobs.with_timed_tolerations and self._state.store.nodes.evicting:
+            self._woken.set()
 
     async def run(self) -> None:
         """Evict while this replica leads, until cancelled."""
-        books = self._state.books
+        store = self._state.store
         while True:
-            slots, soonest_ms = list(books.nodes.evicting) if books.jobs.lingering else [], inf
-            for first in range(0, len(slots), NODES_AT_ONCE):
-                command, next_ms = due(books, self._wall_ms(), slots[first : first + NODES_AT_ONCE])
+            slots, soonest_ms = list(store.nodes.evicting) if store.jobs.with_timed_tolerations else [], inf
+            for first in range(0, len(slots), NODES_PER_BATCH):
+                command, next_ms = eviction_due(store, self._wall_ms(), slots[first : first + NODES_PER_BATCH])
                 if command is not None:
                     await self._propose(command, "an eviction was not committed")
                 soonest_ms = min(soonest_ms, next_ms)

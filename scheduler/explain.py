@@ -14,32 +14,36 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from scheduler.dimensions import RESOURCES, STORAGE, need_of
+from scheduler.dimensions import RESOURCES, STORAGE, requests_of
 from scheduler.engine import affinity, between, filters, gathering, gpus, marks, profiles, scores, spread
-from scheduler.engine.decision import preferences
+from scheduler.engine.decision import preference_scores
 from scheduler.engine.filters import FITS, Verdicts
-from scheduler.engine.groups import passing
-from scheduler.engine.ports import shown as shown_port
-from scheduler.engine.selectors import Flags, Int64s
-from scheduler.engine.world import PlacementRequest, World
-from scheduler.guarded import in_the_way
-from scheduler.jobrules import RESERVED
+from scheduler.engine.groups import combined_mask
+from scheduler.engine.ports import format_port as shown_port
+from scheduler.engine.selectors import Mask, Int64s
+from scheduler.engine.world import PlacementRequest, ClusterView
+from scheduler.guarded import describe_blocking_budgets
+from scheduler.jobrules import RESERVED_PREFIX
 from scheduler.model import ALL_POOLS, NodeTerm, ResolvedJob, job_id
-from scheduler.reasons import ENDS, quota, reason, unknown, words
+from scheduler.reasons import TAINT_REMEDIES, blocking_quota, reason, unknown, describe_failures
 from scheduler.replacements import replacements
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
-from scheduler.state.pools import exists
-from scheduler.state.preempting import holding
-from scheduler.state.state import State
+from scheduler.state.pools import pool_exists
+from scheduler.state.preempting import valid_nominations
+from scheduler.state.state import FSM
 from scheduler.state.views import counts as job_counts
 from scheduler.state.views import request_for, state_of
-from scheduler.taints import spelled
+from scheduler.taints import format_taint
 from scheduler.units import format_cpu, format_memory
 
 NODES_SHOWN: Final = 1_000
 _PPM: Final = 1_000_000
-_SPELL: Final[dict[str, Callable[[int], str]]] = {"cpu": format_cpu, "memory": format_memory, STORAGE: format_memory}
+_FORMATTERS: Final[dict[str, Callable[[int], str]]] = {
+    "cpu": format_cpu,
+    "memory": format_memory,
+    STORAGE: format_memory,
+}
 # What each failed filter adds to a node's distance from fitting. A resource adds its relative shortfall.
 _COSTS: Final = {
     "node-ready": _PPM,
@@ -49,11 +53,11 @@ _COSTS: Final = {
     "taints": _PPM,
     "node-affinity": _PPM,
 }
-_COSTS_BETWEEN: Final = 4 * _PPM
+_COST_UNFIXABLE: Final = 4 * _PPM
 """The cost of a failure that no change to the node can fix, such as pod affinity or a reserved label."""
 
 
-def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
+def explain(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> dict[str, Any] | None:
     """Explain one job (``namespace/name``), or return None if it does not exist.
 
     Returns:
@@ -71,12 +75,12 @@ def explain(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> 
     Raises:
         JobError: An internal error occurred. The caller quarantines the job.
     """
-    record = state.books.jobs.get(job)
+    record = state.store.jobs.get(job)
     if record is None:
         return None
     if record.quarantine:
         return reason_only(state, record, quarantine_reason(record))
-    with state.books.jobs.guard(record, "explaining"):
+    with state.store.jobs.guard(record, "explaining"):
         return _explain(state, record, now_ms, absent)
 
 
@@ -85,100 +89,106 @@ def quarantine_reason(job: JobRecord) -> str:
     return f"job {job.id} is quarantined: {job.quarantine}; resubmit it to retry, or run `skerry stop {job.id}`"
 
 
-def reason_only(state: State, record: JobRecord, why: str) -> dict[str, Any]:
+def reason_only(state: FSM, record: JobRecord, why: str) -> dict[str, Any]:
     """Return the result of `explain` for a job whose filters and scores cannot be evaluated."""
-    tally = job_counts(state.books, record)
+    allocation_counts = job_counts(state.store, record)
     return {
         "job": record.id,
-        "state": state_of(state.books, record, tally),
+        "state": state_of(state.store, record, allocation_counts),
         "allocation": None,
         "priority": record.spec.priority,
         "placed": False,
         "reason": why,
-        "counts": tally,
+        "counts": allocation_counts,
         "nodes": [],
         "nearest": None,
         "quota": None,
-        "profile": profiles.name_of(state.books.profiles.chosen, record.spec.profile, record.namespace),
+        "profile": profiles.profile_name(state.store.profiles.selected, record.spec.profile, record.namespace),
         "scores": [],
         "replaced": [],
     }
 
 
-def _explain(state: State, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
-    ordinal = _subject(record)
+def _explain(state: FSM, record: JobRecord, now_ms: int, absent: Sequence[str]) -> dict[str, Any]:
+    ordinal = _ordinal_to_explain(record)
     row = -1 if ordinal is None else record.newest_row(ordinal)
-    request = request_for(record, state.books.nodes.room.resources, ordinal or 0)
-    if not state.books.is_live(row):
-        world = state.world(absent)
-        used = np.array(state.books.reservations.used_for(record, world.used))
-        for holder, each in holding(state.books):
+    request = request_for(record, state.store.nodes.capacities.resources, ordinal or 0)
+    if not state.store.is_live(row):
+        world = state.cluster_view(absent)
+        used = np.array(state.store.reservations.used_for(record, world.used))
+        for holder, each in valid_nominations(state.store):
             if each.held and holder is not record:
-                used[:, each.slot] += state.books.nodes.vector(holder.need)
+                used[:, each.slot] += state.store.nodes.vector(holder.need)
         world = replace(world, used=used)
-        return _explained(state, record, ordinal, world, request, now_ms)
-    world, request = _without(state, state.world(absent), request, row)
-    with state.books.jobs.crowd.without(record.id, state.books.attempts.node[row]):
-        return _explained(state, record, ordinal, world, request, now_ms)
+        return _build_explanation(state, record, ordinal, world, request, now_ms)
+    world, request = _without_attempt(state, state.cluster_view(absent), request, row)
+    with state.store.jobs.workloads.without(record.id, state.store.attempts.node[row]):
+        return _build_explanation(state, record, ordinal, world, request, now_ms)
 
 
-def _explained(
-    state: State, record: JobRecord, ordinal: int | None, world: World, request: PlacementRequest, now_ms: int
+def _build_explanation(
+    state: FSM, record: JobRecord, ordinal: int | None, world: ClusterView, request: PlacementRequest, now_ms: int
 ) -> dict[str, Any]:
     row = -1 if ordinal is None else record.newest_row(ordinal)
     verdicts = filters.verdicts(world, request, world.used)
-    nearest = None if state.books.is_live(row) or (verdicts == FITS).any() else _nearest(state, world, request)
-    found = _node_counts(state, verdicts, request)
-    together = record.waiting.ready_count() if record.spec.gang else 0
-    guarded = in_the_way(state, record, world, request, verdicts) if nearest or together else ""
-    room = (_room(world, request, verdicts), _room_ever(state, world, request)) if together else (0, 0)
-    tally = job_counts(state.books, record)
+    nearest = None if state.store.is_live(row) or (verdicts == FITS).any() else _nearest(state, world, request)
+    node_counts = _node_counts(state, verdicts, request)
+    gang_size = record.pending.ready_count() if record.spec.gang else 0
+    blocking_budgets = (
+        describe_blocking_budgets(state, record, world, request, verdicts) if nearest or gang_size else ""
+    )
+    gang_capacity = (
+        (_gang_capacity(world, request, verdicts), _gang_capacity_if_empty(state, world, request))
+        if gang_size
+        else (0, 0)
+    )
+    allocation_counts = job_counts(state.store, record)
     return {
         "job": record.id,
-        "state": state_of(state.books, record, tally),
+        "state": state_of(state.store, record, allocation_counts),
         "allocation": None if ordinal is None else record.allocation(ordinal),
         "priority": record.spec.priority,
-        "placed": not len(record.waiting) and not record.stopped,
-        "reason": reason(state, record, row, found, nearest, now_ms, guarded, room),
-        "counts": {**tally, **found},
+        "placed": not len(record.pending) and not record.stopped,
+        "reason": reason(state, record, row, node_counts, nearest, now_ms, blocking_budgets, gang_capacity),
+        "counts": {**allocation_counts, **node_counts},
         "nodes": _nodes(state, world, request, verdicts),
         "nearest": nearest,
-        "quota": quota(state, record),
+        "quota": blocking_quota(state, record),
         "profile": profiles.profile_of(world, request).name,
-        "scores": _scores(world, request, verdicts, state.books.failures.penalties(record, ordinal or 0)),
-        "replaced": replacements(state.books, record),
+        "scores": _scores(world, request, verdicts, state.store.failures.penalties(record, ordinal or 0)),
+        "replaced": replacements(state.store, record),
     }
 
 
-def why_not_placed(state: State, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
+def why_not_placed(state: FSM, job: str, now_ms: int, absent: Sequence[str] = ()) -> str:
     """Return a one-line reason why the job is not fully placed, or "" if it is."""
-    record = state.books.jobs.get(job)
-    if record is None or not (len(record.waiting) or unknown(state, record)):
+    record = state.store.jobs.get(job)
+    if record is None or not (len(record.pending) or unknown(state, record)):
         return ""
-    found = explain(state, job, now_ms, absent)
-    return "" if found is None else str(found["reason"])
+    explanation = explain(state, job, now_ms, absent)
+    return "" if explanation is None else str(explanation["reason"])
 
 
-def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
+def check_feasible(state: FSM, job: ResolvedJob) -> dict[str, Any] | None:
     """Check whether any node could hold one allocation of the job if that node were empty.
 
     Returns:
         None if one could, or if the cluster or the job's pool has no nodes yet. Otherwise reason, counts, nodes and
         nearest as in `explain`, based on total capacity.
     """
-    nodes = state.books.nodes
-    need, room = nodes.vector(need_of(job)), nodes.room
+    nodes = state.store.nodes
+    need, room = nodes.vector(requests_of(job)), nodes.capacities
     if not (job.gpu_thousandths or job.extended) and any(
-        all(map(le, need, map(min, room.sizes[slot], room.largest[slot])))
-        for slot in (range(len(nodes)) if job.pool == ALL_POOLS else nodes.pooled(job.pool))
+        all(map(le, need, map(min, room.allocatable[slot], room.largest[slot])))
+        for slot in (range(len(nodes)) if job.pool == ALL_POOLS else nodes.slots_in_pool(job.pool))
     ):
         return None  # fast path: the first node usually fits
-    if awaits_nodes(state, job.pool):
+    if has_no_nodes_yet(state, job.pool):
         return None
-    real = state.world()
+    real = state.cluster_view()
     everywhere = np.ones(len(real), dtype=bool)
     empty = tuple(np.zeros(len(real), dtype=np.int64) for _ in real.resources)
-    unused = state.books.nodes.gpus.whole(len(real))
+    unused = state.store.nodes.gpus.total(len(real))
     world = replace(
         real,
         used=empty,
@@ -186,7 +196,7 @@ def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
         present=everywhere,
         ports={},
         taints={},
-        crowd=None,
+        workloads=None,
         gpus=unused,
         profiles={},
     )
@@ -195,36 +205,40 @@ def could_ever_fit(state: State, job: ResolvedJob) -> dict[str, Any] | None:
     verdicts = filters.verdicts(world, request, world.used)
     if (verdicts == FITS).any():
         return None
-    nearest, found = _nearest(state, world, request, whole=True), _node_counts(state, verdicts, request)
+    nearest, node_counts = _nearest(state, world, request, whole=True), _node_counts(state, verdicts, request)
     return {
-        "reason": f"no node could ever hold it, even empty: {words(found)}",
-        "counts": found,
+        "reason": f"no node could ever hold it, even empty: {describe_failures(node_counts)}",
+        "counts": node_counts,
         "nodes": _nodes(state, world, request, verdicts),
         "nearest": nearest,
     }
 
 
-def awaits_nodes(state: State, pool: str) -> bool:
+def has_no_nodes_yet(state: FSM, pool: str) -> bool:
     """Return whether the cluster, or this existing pool, has no nodes yet, so that feasibility cannot be checked."""
-    nodes, pools = state.books.nodes, state.books.pools
-    return not nodes.slot_of or (pool != ALL_POOLS and not nodes.pooled(pool) and exists(pools, nodes, pool))
+    nodes, pools = state.store.nodes, state.store.pools
+    return not nodes.slot_of or (
+        pool != ALL_POOLS and not nodes.slots_in_pool(pool) and pool_exists(pools, nodes, pool)
+    )
 
 
-def _subject(job: JobRecord) -> int | None:
+def _ordinal_to_explain(job: JobRecord) -> int | None:
     """Choose the ordinal to explain: a ready one, else one in backoff, else the first, if the job has any."""
-    for ordinal in job.waiting.ready():
+    for ordinal in job.pending.ready():
         return ordinal
-    for ordinal in job.waiting.later():
+    for ordinal in job.pending.in_backoff():
         return ordinal
     return 0 if job.replicas and len(job.newest) else None
 
 
-def _without(state: State, world: World, request: PlacementRequest, row: int) -> tuple[World, PlacementRequest]:
+def _without_attempt(
+    state: FSM, world: ClusterView, request: PlacementRequest, row: int
+) -> tuple[ClusterView, PlacementRequest]:
     """Return the cluster snapshot and request with a live attempt's resources released."""
-    attempts = state.books.attempts
+    attempts = state.store.attempts
     slot = attempts.node[row]
     used = np.array(world.used)
-    used[:, slot] -= state.books.nodes.vector(attempts.need(row))
+    used[:, slot] -= state.store.nodes.vector(attempts.need(row))
     own = attempts.ports.get(row, ())
     ports = {
         port: {place: holder for place, holder in holders.items() if port not in own or holder != row}
@@ -239,30 +253,30 @@ def _without(state: State, world: World, request: PlacementRequest, row: int) ->
     return replace(world, used=used, ports=ports, gpus=left), replace(request, peers=peers)
 
 
-def _node_counts(state: State, verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
-    verdicts = verdicts[list(state.books.nodes.slot_of.values())]
-    return {"nodes": len(verdicts), "fit": int((verdicts == FITS).sum()), **filters.counted(verdicts, request)}
+def _node_counts(state: FSM, verdicts: Verdicts, request: PlacementRequest) -> dict[str, int]:
+    verdicts = verdicts[list(state.store.nodes.slot_of.values())]
+    return {"nodes": len(verdicts), "fit": int((verdicts == FITS).sum()), **filters.count_failures(verdicts, request)}
 
 
-def _room(world: World, request: PlacementRequest, verdicts: Verdicts) -> int:
+def _gang_capacity(world: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> int:
     """Return how many allocations fit at once on the feasible nodes. Spread constraints may allow fewer."""
     if not (verdicts == FITS).any():
         return 0
     left = [whole - taken for whole, taken in zip(world.capacity, world.used, strict=True)]
-    alone = np.where(verdicts == FITS, gathering.rooms(request, left, world.gpus), 0)
-    return int(gathering.together(world, request, alone).max())
+    alone = np.where(verdicts == FITS, gathering.fit_counts(request, left, world.gpus), 0)
+    return int(gathering.domain_fit_counts(world, request, alone).max())
 
 
-def _room_ever(state: State, world: World, request: PlacementRequest) -> int:
+def _gang_capacity_if_empty(state: FSM, world: ClusterView, request: PlacementRequest) -> int:
     """Like `_gang_capacity`, for an empty cluster."""
     nothing = tuple(np.zeros(len(world), dtype=np.int64) for _ in world.resources)
-    empty = replace(world, used=nothing, ports={}, crowd=None, gpus=state.books.nodes.gpus.whole(len(world)))
-    return _room(empty, request, filters.verdicts(empty, request, nothing))
+    empty = replace(world, used=nothing, ports={}, workloads=None, gpus=state.store.nodes.gpus.total(len(world)))
+    return _gang_capacity(empty, request, filters.verdicts(empty, request, nothing))
 
 
-def _nodes(state: State, world: World, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
+def _nodes(state: FSM, world: ClusterView, request: PlacementRequest, verdicts: Verdicts) -> list[dict[str, Any]]:
     listed: list[dict[str, Any]] = []
-    names, slots = filters.filters_of(request), state.books.nodes.slot_of
+    names, slots = filters.filter_names(request), state.store.nodes.slot_of
     for slot in [slots[name] for name in sorted(slots)[:NODES_SHOWN]]:
         verdict = int(verdicts[slot])
         if verdict == FITS:
@@ -270,22 +284,22 @@ def _nodes(state: State, world: World, request: PlacementRequest, verdicts: Verd
         else:
             need, have = filters.need_and_have(world, request, slot, verdict)
             if names[verdict] == "node-ready":
-                have = _standing(state.books.nodes.entries[slot])
+                have = _unschedulable_reason(state.store.nodes.entries[slot])
             listed.append({"node": world.names[slot], "filter": names[verdict], "need": need, "have": have})
     return listed
 
 
-def _standing(entry: Registration) -> str:
+def _unschedulable_reason(entry: Registration) -> str:
     """Describe why a node is not schedulable."""
     if not entry.lost_index and not entry.settled:
         return "waiting for the lease of its previous sandboxer to expire"
-    return entry.shown_state
+    return entry.display_state
 
 
 def _scores(
-    world: World, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
+    world: ClusterView, request: PlacementRequest, verdicts: Verdicts, penalties: Mapping[int, int]
 ) -> list[dict[str, Any]]:
-    preferred = preferences(world, request, verdicts == FITS)
+    preferred = preference_scores(world, request, verdicts == FITS)
     divisor = profiles.profile_of(world, request).divisor(len(preferred))
     total = profiles.totals(world, request, world.used, preferred) // divisor
     parts = {**profiles.parts(world, request, world.used), **preferred}
@@ -304,43 +318,48 @@ def _scores(
     ]
 
 
-def _nearest(state: State, world: World, request: PlacementRequest, *, whole: bool = False) -> dict[str, Any] | None:
+def _nearest(
+    state: FSM, world: ClusterView, request: PlacementRequest, *, whole: bool = False
+) -> dict[str, Any] | None:
     """Return the node that comes closest to fitting, and the changes that would make it fit."""
-    known = list(state.books.nodes.slot_of.values())
+    known = list(state.store.nodes.slot_of.values())
     if not known:
         return None
-    lacking = np.where(_gpus_enough(state, world, request), 0, _COSTS_BETWEEN)
-    slot = known[int(np.argmin((_distance(world, request) + lacking)[known]))]
+    gpu_penalty = np.where(_gpus_enough(state, world, request), 0, _COST_UNFIXABLE)
+    slot = known[int(np.argmin((_distance(world, request) + gpu_penalty)[known]))]
     changes = _changes(state, world, request, slot, whole=whole)
     return {"node": world.names[slot], "change": "; ".join(changes)}
 
 
-def _gpus_enough(state: State, world: World, request: PlacementRequest) -> Flags:
+def _gpus_enough(state: FSM, world: ClusterView, request: PlacementRequest) -> Mask:
     """Return a mask of the nodes whose GPUs would suffice if all were free."""
-    unused = replace(world, gpus=state.books.nodes.gpus.whole(len(world)))
+    unused = replace(world, gpus=state.store.nodes.gpus.total(len(world)))
     return filters.gpu_free(unused, request.gpu_thousandths)
 
 
-def _distance(world: World, request: PlacementRequest) -> Int64s:
+def _distance(world: ClusterView, request: PlacementRequest) -> Int64s:
     total = np.zeros(len(world), dtype=np.int64)
     total += np.where(world.ready, 0, _COSTS["node-ready"])
     total += np.where(world.present, 0, _COSTS["node-connected"])
-    total += np.where(marks.in_pool(request.pool, world.labels, len(world)), 0, _COSTS_BETWEEN)
+    total += np.where(marks.in_pool(request.pool, world.labels, len(world)), 0, _COST_UNFIXABLE)
     for label in request.selector:
-        cost = _COSTS_BETWEEN if label[0].startswith(RESERVED) else _COSTS["node-selector"]
-        total += np.where(marks.selected((label,), world.labels, len(world)), 0, cost)
-    total += np.where(between.wanted(filters.ground(world), request), 0, _COSTS["node-affinity"])
-    for sieves in filters.between_workloads(world, request):
-        total += np.where(passing(sieves, len(world)), 0, _COSTS_BETWEEN)
-    total += np.where(marks.admitted(request.tolerations, world.taints, len(world)), 0, _COSTS["taints"])
-    total += np.where(profiles.admitted(world, request), 0, _COSTS_BETWEEN)
+        cost = _COST_UNFIXABLE if label[0].startswith(RESERVED_PREFIX) else _COSTS["node-selector"]
+        total += np.where(marks.selector_mask((label,), world.labels, len(world)), 0, cost)
+    total += np.where(between.node_affinity_mask(filters.node_metadata(world), request), 0, _COSTS["node-affinity"])
+    for sieves in filters.workload_filters(world, request):
+        total += np.where(combined_mask(sieves, len(world)), 0, _COST_UNFIXABLE)
+    total += np.where(marks.tolerated_mask(request.tolerations, world.taints, len(world)), 0, _COSTS["taints"])
+    total += np.where(profiles.profile_mask(world, request), 0, _COST_UNFIXABLE)
     total += np.where(filters.port_free(world, request.ports), 0, _COSTS["ports"])
     if gpu := request.gpu_thousandths:
         total += _PPM if world.gpus is None else gpus.missing(world.gpus, gpu) * _PPM // gpu
     for name in (*RESOURCES, *request.extended):
-        need, (most, free) = filters.asked(world, request, name), filters.amounts(world, world.used, name)
+        need, (allocatable, free) = (
+            filters.requested_amount(world, request, name),
+            filters.available_amounts(world, world.used, name),
+        )
         if name in request.extended:
-            total += np.where(need > most, _COSTS_BETWEEN, 0)
+            total += np.where(need > allocatable, _COST_UNFIXABLE, 0)
         if need > 0:
             # Parts per million of the need, scaled down first where the product would overflow.
             shift = max(0, need.bit_length() - 42)
@@ -349,11 +368,11 @@ def _distance(world: World, request: PlacementRequest) -> Int64s:
     return total
 
 
-def _changes(state: State, world: World, request: PlacementRequest, slot: int, *, whole: bool) -> list[str]:
+def _changes(state: FSM, world: ClusterView, request: PlacementRequest, slot: int, *, whole: bool) -> list[str]:
     node = world.names[slot]
     changes = []
     if not world.ready[slot]:
-        entry = state.books.nodes.entries[slot]
+        entry = state.store.nodes.entries[slot]
         if entry.lost_index:
             changes.append(f"bring {node} back, it is lost")
         elif not entry.settled:
@@ -366,72 +385,72 @@ def _changes(state: State, world: World, request: PlacementRequest, slot: int, *
         pool = filters.pool_of(world, slot)
         changes.append(f"add a node to pool {request.pool}, or move the job to pool {pool}, which contains {node}")
     for label in filters.labels_missing(world, request, slot):
-        text = filters.labels_listed([label])
-        own = label[0].startswith(RESERVED)
+        text = filters.format_labels([label])
+        own = label[0].startswith(RESERVED_PREFIX)
         changes.append(f"remove the selector {text}, which cannot be set on {node}" if own else f"label {node} {text}")
-    for taint in filters.repelled_by(world, request, slot):
-        if taint in state.books.nodes.entries[slot].given_taints:
-            way = f"untaint {node} {spelled(taint)}"
+    for taint in filters.untolerated_taints(world, request, slot):
+        if taint in state.store.nodes.entries[slot].given_taints:
+            fix = f"untaint {node} {format_taint(taint)}"
         else:
-            way = ENDS.get(taint.key, f"remove {spelled(taint)} from agent.taints of {{}}").format(node)
-        changes.append(f"{way}, or tolerate it")
-    if not profiles.admitted(world, request)[slot]:
+            fix = TAINT_REMEDIES.get(taint.key, f"remove {format_taint(taint)} from agent.taints of {{}}").format(node)
+        changes.append(f"{fix}, or tolerate it")
+    if not profiles.profile_mask(world, request)[slot]:
         changes.append(f"choose a profile other than {profiles.profile_of(world, request).name}, which excludes {node}")
     changes += _rule_changes(world, request, slot)
     for name in (*RESOURCES, *sorted(request.extended)):
-        most, free = (int(amounts[slot]) for amounts in filters.amounts(world, world.used, name))
-        need = filters.asked(world, request, name)
+        allocatable, free = (int(amounts[slot]) for amounts in filters.available_amounts(world, world.used, name))
+        need = filters.requested_amount(world, request, name)
         if need > free:
-            changes.append(_resource_change(name, need, free, most, node, whole=whole))
+            changes.append(_resource_change(name, need, free, allocatable, node, whole=whole))
     if not filters.gpu_free(world, request.gpu_thousandths)[slot]:
-        wanted, left = filters.need_and_have(world, request, slot, filters.filters_of(request).index("gpu"))
+        wanted, left = filters.need_and_have(world, request, slot, filters.filter_names(request).index("gpu"))
         enough = _gpus_enough(state, world, request)[slot]
-        way = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"
-        changes.append(f"{way}, or request less")
+        fix = f"free {wanted} on {node}, which has {left}" if enough else f"add a node with {wanted}"
+        changes.append(f"{fix}, or request less")
     for port in request.ports:
         row = world.ports.get(port, {}).get(slot)
         if row is not None:
-            changes.append(f"free port {shown_port(port)} on {node} (held by {state.books.allocation_of(row)})")
+            changes.append(f"free port {shown_port(port)} on {node} (held by {state.store.allocation_of(row)})")
     return changes
 
 
-def _rule_changes(world: World, request: PlacementRequest, slot: int) -> list[str]:
+def _rule_changes(world: ClusterView, request: PlacementRequest, slot: int) -> list[str]:
     """List the changes that would make a node pass the affinity and spread rules."""
     node, rules, changes = world.names[slot], request.rules, []
-    if not between.wanted(filters.ground(world), request)[slot]:
+    if not between.node_affinity_mask(filters.node_metadata(world), request)[slot]:
         terms = rules.node_terms or ()
-        able = [term for term in terms if _may_be_labelled(world, term, slot)]
-        spelled_out = " or ".join(map(filters.term_spelled, able or terms))
+        attainable = [term for term in terms if _fixable_by_labels(world, term, slot)]
+        description = " or ".join(map(filters.format_node_term, attainable or terms))
         changes.append(
-            f"label {node} so that {spelled_out}" if able else f"relax {spelled_out}, which no label can satisfy"
+            f"label {node} so that {description}" if attainable else f"relax {description}, which no label can satisfy"
         )
-    evenly, near, apart = (
-        all(sieve.admits(slot) for sieve in sieves) for sieves in filters.between_workloads(world, request)
+    spread_ok, affinity_ok, anti_affinity_ok = (
+        all(sieve.admits(slot) for sieve in sieves) for sieves in filters.workload_filters(world, request)
     )
-    if homeless := filters.domains_missing(world, request, slot):
-        changes.append(f"label {node} with its {' and '.join(homeless)}")
-    elif not evenly:
-        names = ", ".join(filters.spread_spelled(each) for each in spread.hard(rules.spread))
+    if missing_keys := filters.domains_missing(world, request, slot):
+        changes.append(f"label {node} with its {' and '.join(missing_keys)}")
+    elif not spread_ok:
+        names = ", ".join(filters.format_spread(each) for each in spread.hard(rules.spread))
         changes.append(f"place matching workloads elsewhere first, or relax {names}")
-    if not near and not homeless:
-        changes.append(f"run {'; '.join(map(filters.neighbour_spelled, rules.neighbours.near))}")
-    if not apart:
+    if not affinity_ok and not missing_keys:
+        changes.append(f"run {'; '.join(map(filters.format_pod_term, rules.pod_affinity.required))}")
+    if not anti_affinity_ok:
         changes.append(f"stop the workloads in the domain of {node} that conflict by anti-affinity")
     return changes
 
 
-def _may_be_labelled(world: World, term: NodeTerm, slot: int) -> bool:
+def _fixable_by_labels(world: ClusterView, term: NodeTerm, slot: int) -> bool:
     """Return whether adding labels could make the node match a term. Reserved labels must match already."""
-    own = tuple(row for row in term.match_expressions if row.key.startswith(RESERVED))
+    own = tuple(row for row in term.match_expressions if row.key.startswith(RESERVED_PREFIX))
     fixed = NodeTerm(own, term.match_fields)
-    return fixed == NodeTerm() or bool(affinity.in_term(fixed, world.names, world.labels)[slot])
+    return fixed == NodeTerm() or bool(affinity.match_term(fixed, world.names, world.labels)[slot])
 
 
-def _resource_change(name: str, need: int, free: int, most: int, node: str, *, whole: bool) -> str:
-    spell = _SPELL.get(name, str)
-    if whole or need > most:
-        if not most:
-            return f"add a node with {spell(need)} {name}"
-        return f"request at most {spell(most)} {name} instead of {spell(need)}, or add a node with {spell(need)}"
-    more = f"free {spell(need - free)} more {name} on {node}"
-    return f"{more}, or request at most {spell(free)} instead of {spell(need)}" if free > 0 else more
+def _resource_change(name: str, need: int, free: int, allocatable: int, node: str, *, whole: bool) -> str:
+    formatter = _FORMATTERS.get(name, str)
+    if whole or need > allocatable:
+        if not allocatable:
+            return f"add a node with {formatter(need)} {name}"
+        return f"request at most {formatter(allocatable)} {name} instead of {formatter(need)}, or add a node with {formatter(need)}"
+    more = f"free {formatter(need - free)} more {name} on {node}"
+    return f"{more}, or request at most {formatter(free)} instead of {formatter(need)}" if free > 0 else more

@@ -6,12 +6,12 @@ from typing import Final
 from scheduler.model import Taint, TaintEffect
 
 FLAPPING: Final = Taint("skerry/flapping", "", TaintEffect.PREFER_NO_SCHEDULE)
-LOSSES: Final = 3
-WINDOW_NS: Final = 600 * 10**9
+FLAP_LOSSES: Final = 3
+FLAP_WINDOW_NS: Final = 600 * 10**9
 """A node flaps after `FLAP_LOSSES` losses within this window, until it has had none for a whole window."""
 
 
-class Flaps:
+class FlapDetector:
     """Detect nodes that are lost repeatedly, within the leadership term that began at `elected_ns`.
 
     A returning node is empty, so it would attract new allocations and then lose those too. The flapping taint makes it
@@ -22,11 +22,11 @@ class Flaps:
         self._elected_ns = elected_ns
         self._lost_ns: dict[str, list[int]] = {}
 
-    def lost(self, node: str, now_ns: int) -> bool:
+    def record_loss(self, node: str, now_ns: int) -> bool:
         """Record a loss and return whether the node is flapping."""
-        times = self._lost_ns[node] = [*self._lost_ns.get(node, ()), now_ns][-LOSSES:]
-        return len(times) == LOSSES and now_ns - times[0] < WINDOW_NS
+        times = self._lost_ns[node] = [*self._lost_ns.get(node, ()), now_ns][-FLAP_LOSSES:]
+        return len(times) == FLAP_LOSSES and now_ns - times[0] < FLAP_WINDOW_NS
 
-    def steady(self, nodes: Iterable[str], now_ns: int) -> list[str]:
+    def recovered(self, nodes: Iterable[str], now_ns: int) -> list[str]:
         """Return those of `nodes` that no longer flap."""
-        return [node for node in nodes if now_ns - self._lost_ns.get(node, [self._elected_ns])[-1] >= WINDOW_NS]
+        return [node for node in nodes if now_ns - self._lost_ns.get(node, [self._elected_ns])[-1] >= FLAP_WINDOW_NS]

@@ -11,7 +11,7 @@ from raft.errors import SkerryError
 PROPOSE = "propose"
 
 
-class ProposeCall(Struct, frozen=True, gc=False, array_like=True):
+class ProposeRequest(Struct, frozen=True, gc=False, array_like=True):
     """A request to commit and apply `data` within `timeout_ms`.
 
     `term` is the leader's term as the sender knows it, or 0 from an older version. A request from another term is
@@ -34,7 +34,7 @@ class Failure(Struct, frozen=True, gc=False, array_like=True):
     details: dict[str, Any]
 
 
-class Answer(Struct, frozen=True, gc=False, array_like=True):
+class LeaderResponse(Struct, frozen=True, gc=False, array_like=True):
     """The log position of a committed command and its encoded result, or the failure."""
 
     index: int
@@ -54,44 +54,44 @@ class RemoteError(SkerryError):
 
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=str)
-_propose_decoder = msgspec.msgpack.Decoder(ProposeCall)
-_answer_decoder = msgspec.msgpack.Decoder(Answer)
+_propose_decoder = msgspec.msgpack.Decoder(ProposeRequest)
+_response_decoder = msgspec.msgpack.Decoder(LeaderResponse)
 
 
-def encode_call(call: Struct) -> bytes:
+def encode_request(request: Struct) -> bytes:
     """Encode a request."""
-    return _encoder.encode(call)
+    return _encoder.encode(request)
 
 
-def decode_propose(body: bytes) -> ProposeCall:
+def decode_propose(body: bytes) -> ProposeRequest:
     """Decode a forwarded proposal. Raises msgspec.DecodeError or ValidationError."""
     return _propose_decoder.decode(body)
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_response(response: LeaderResponse) -> bytes:
     """Encode a response."""
-    return _encoder.encode(answer)
+    return _encoder.encode(response)
 
 
-def refusal(error: SkerryError) -> Answer:
+def error_response(error: SkerryError) -> LeaderResponse:
     """Wrap an error in a response."""
     failure = Failure(error.code, error.message, error.hint, error.retryable, error.outcome, error.details)
-    return Answer(0, 0, b"", failure)
+    return LeaderResponse(0, 0, b"", failure)
 
 
-def told(error: PeerError) -> Failure:
+def peer_failure(error: PeerError) -> Failure:
     """Extract the peer's own code and outcome from a transport error."""
     return Failure(error.peer_code, error.message, error.hint, error.peer_retryable, error.peer_outcome, error.details)
 
 
-def decode_answer(body: bytes) -> Answer:
+def decode_response(body: bytes) -> LeaderResponse:
     """Decode a response, raising the error it carries, if any.
 
     Raises:
         RemoteError: The other replica rejected the request.
         msgspec.DecodeError, msgspec.ValidationError: The body is malformed.
     """
-    answer = _answer_decoder.decode(body)
-    if answer.failure is not None:
-        raise RemoteError(answer.failure)
-    return answer
+    response = _response_decoder.decode(body)
+    if response.failure is not None:
+        raise RemoteError(response.failure)
+    return response

@@ -19,9 +19,9 @@ from scheduler.errors import LockBusy, LockLost
 WAIT_S = 20.0
 """Maximum wait of one acquire request. The next request keeps the queue position."""
 PAUSE_S = 0.5
-RENEWALS = 3
+RENEWALS_PER_TTL = 3
 """Renewals per TTL."""
-ACQUIRED, RELEASED = 1, 2
+ACQUIRE_SERIAL, RELEASE_SERIAL = 1, 2
 """Request serials within a session that exists for a single lock."""
 
 
@@ -74,7 +74,7 @@ class Lock:
         self._client = client
         self._now_ns = now_ns
         self._until_ns = 0
-        self._over = asyncio.Event()
+        self._expired = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
         self._block: asyncio.Timeout | None = None
 
@@ -98,9 +98,9 @@ class Lock:
         while not self.token:
             await self._open()
             try:
-                token = await self._taken(None if deadline is None else deadline - clock())
+                token = await self._wait_for_token(None if deadline is None else deadline - clock())
                 while not self.left_s:  # the request outlasted the TTL by our own clock
-                    await self.prolong()
+                    await self.renew()
                 self.token = token
             except SkerryError as error:
                 await self.release()
@@ -114,29 +114,29 @@ class Lock:
 
     async def release(self) -> None:
         """Release the lock by closing its session. If no replica is reachable, the session expires by itself."""
-        self.keep_no_longer()
+        self.stop_renewing()
         with suppress(SkerryError):
             await self._call("POST", f"/v1/sessions/{self.session}/close", {}, timeout_s=max(1.0, self.left_s))
         self._until_ns = 0
 
-    async def prolong(self) -> None:
+    async def renew(self) -> None:
         """Extend the lock by a full TTL. Called in the background until `stop_renewing`. Raises SkerryError."""
         sent_ns = self._now_ns()
-        await self._call("POST", f"/v1/sessions/{self.session}/renew", {}, timeout_s=self._ttl_s / RENEWALS)
+        await self._call("POST", f"/v1/sessions/{self.session}/renew", {}, timeout_s=self._ttl_s / RENEWALS_PER_TTL)
         self._extend(sent_ns)
 
-    def keep_no_longer(self) -> None:
+    def stop_renewing(self) -> None:
         """Stop the background renewals. The lock stays held until its TTL runs out."""
         if self._renewing is not None:
             self._renewing.cancel()
             self._renewing = None
 
-    async def runs_out(self, margin_s: float) -> None:
+    async def wait_expiring(self, margin_s: float) -> None:
         """Wait until the lock is lost or has less than `margin_s` left."""
         while (left_s := self.left_s - margin_s) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
-                    await self._over.wait()
+                    await self._expired.wait()
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -160,40 +160,40 @@ class Lock:
     # --- internals ----------------------------------------------------------------------------
 
     async def _open(self) -> None:
-        self._over.clear()
+        self._expired.clear()
         self._until_ns = 0
         sent_ns = self._now_ns()
         body = {"ttl_ms": round(self._ttl_s * 1000), "client": self._client}
         self.session = (await self._call("POST", "/v1/sessions", body))["session"]
         self._extend(sent_ns)
-        self._renewing = asyncio.create_task(self._renew(), name=f"lock {self.name}")
+        self._renewing = asyncio.create_task(self._renew_loop(), name=f"lock {self.name}")
 
-    async def _taken(self, wait_s: float | None) -> str:
+    async def _wait_for_token(self, wait_s: float | None) -> str:
         """Wait until the session holds the lock and return the fencing token."""
         clock = asyncio.get_running_loop().time
         deadline = None if wait_s is None else clock() + max(0.0, wait_s)
         while True:
             left_s = WAIT_S if deadline is None else min(WAIT_S, max(0.0, deadline - clock()))
-            body = {"session": self.session, "serial": ACQUIRED, "wait_ms": round(left_s * 1000)}
-            asked = clock()
-            answer = await self._call("POST", f"{lock_path(self.name)}/acquire", body, extra_s=left_s)
-            if answer["state"] == "held":
-                return str(answer["token"])
+            body = {"session": self.session, "serial": ACQUIRE_SERIAL, "wait_ms": round(left_s * 1000)}
+            sent_s = clock()
+            response = await self._call("POST", f"{lock_path(self.name)}/acquire", body, extra_s=left_s)
+            if response["state"] == "held":
+                return str(response["token"])
             if deadline is not None and clock() >= deadline:
                 raise LockBusy(f"the lock {self.name} was not free within {self._wait_s:g} s", hint="wait longer")
-            if clock() - asked < left_s / 2:  # the replica has too many waiters and responded at once
+            if clock() - sent_s < left_s / 2:  # the replica has too many waiters and responded at once
                 await asyncio.sleep(PAUSE_S)
 
-    async def _renew(self) -> None:
+    async def _renew_loop(self) -> None:
         """Renew the session periodically until it ends."""
         while True:
-            await asyncio.sleep(self.left_s - self._ttl_s * (1 - 1 / RENEWALS))
+            await asyncio.sleep(self.left_s - self._ttl_s * (1 - 1 / RENEWALS_PER_TTL))
             try:
-                await self.prolong()
+                await self.renew()
             except SkerryError as error:
                 if error.code == "session-expired":
                     self._until_ns = 0
-                    self._over.set()
+                    self._expired.set()
                     self._reschedule()
                     return
                 if error.code == "client-misused":

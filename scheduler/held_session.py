@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.log import Logger
 from raft.errors import Overloaded, SkerryError
 from scheduler.commands import AllocationStatus, ReportStatus, StopUnknown
 from scheduler.errors import NodeUnreachable
-from scheduler.pace import Pace
-from scheduler.proposals import Door
-from scheduler.renewals import GRANTED, HELLO_AGAIN, Renewal, Renews
+from scheduler.pace import Throttle
+from scheduler.proposals import Proposer
+from scheduler.renewals import GRANTED, REREGISTER_CODES, Renewal, Renewer
 from scheduler.session import (
     AgentHello,
     Goodbye,
@@ -30,9 +30,9 @@ from scheduler.session import (
     Status,
     StatusCommitted,
 )
-from scheduler.session_wire import BadFrame, SessionLost, SessionWire, kind_of
-from scheduler.state import State
-from scheduler.telling import Told, frames
+from scheduler.session_wire import BadFrame, SessionLost, SessionConnection, message_type
+from scheduler.state import FSM
+from scheduler.telling import DesiredStateTracker, split_frames
 
 IDLE_S = 15.0
 """A session without a frame for this long is closed."""
@@ -46,7 +46,7 @@ LOGS_MAX = 64
 """Maximum number of concurrent log requests per session."""
 
 
-class HeldSession:
+class AgentSession:
     """An accepted agent session.
 
     Args:
@@ -61,17 +61,17 @@ class HeldSession:
     def __init__(
         self,
         *,
-        wire: SessionWire,
+        wire: SessionConnection,
         hello: AgentHello,
         generation: int,
-        state: State,
-        door: Door,
+        state: FSM,
+        proposer: Proposer,
         log: Logger,
         wall_ms: Callable[[], int],
         wait_applied: Callable[..., Awaitable[None]],
-        renewals: Renews,
+        renewals: Renewer,
         added: Callable[[], tuple[str, ...]],
-        reports: Pace,
+        reports: Throttle,
     ) -> None:
         self.node = hello.node
         self.hello = hello
@@ -79,25 +79,25 @@ class HeldSession:
         self.node_usage: tuple[int, int] = (0, 0)
         self._wire = wire
         self._state = state
-        self._door = door
+        self._proposer = proposer
         self._log = log
         self._wall_ms = wall_ms
         self._wait_applied = wait_applied
         self._renewals = renewals
         self._added = added
         self._reports = reports
-        self._marked = Bell()
-        self._marked.ring()
-        self._told = Told(state, hello.node, generation, takes_changes=hello.takes_changes)
+        self._dirty = Wakeup()
+        self._dirty.set()
+        self._desired = DesiredStateTracker(state, hello.node, generation, takes_changes=hello.takes_changes)
         self._heartbeat = 0
-        self._beaten = Bell()
+        self._heartbeat_received = Wakeup()
         self._statuses: asyncio.Queue[Status] = asyncio.Queue(STATUSES_MAX)
-        self._asked: dict[int, asyncio.Future[LogsReply]] = {}
+        self._log_requests: dict[int, asyncio.Future[LogsReply]] = {}
         self._requests = 0
 
-    def mark(self) -> None:
+    def mark_dirty(self) -> None:
         """Signal that the node's desired state may have changed."""
-        self._marked.ring()
+        self._dirty.set()
 
     async def serve(self) -> str:
         """Run the session until it ends and return the reason."""
@@ -108,13 +108,13 @@ class HeldSession:
             finally:
                 for loop in loops:
                     loop.cancel()
-                for future in self._asked.values():
+                for future in self._log_requests.values():
                     if not future.done():
                         future.set_exception(NodeUnreachable(f"the session of {self.node} ended", node=self.node))
 
-    async def end(self, why: str) -> None:
+    async def end(self, reason: str) -> None:
         """Send `Goodbye` and close the connection, which makes `serve` return."""
-        await self._wire.goodbye(why)
+        await self._wire.goodbye(reason)
 
     async def logs(self, allocation: str, cursor: str, lines_max: int, wait_ms: int, *, timeout_s: float) -> LogsReply:
         """Request an allocation's logs from the agent.
@@ -123,12 +123,12 @@ class HeldSession:
             NodeUnreachable: The agent did not respond in time, or the session ended.
             Overloaded: Too many requests are pending.
         """
-        if len(self._asked) >= LOGS_MAX:
+        if len(self._log_requests) >= LOGS_MAX:
             raise Overloaded(f"node {self.node} already has {LOGS_MAX} pending log requests", hint="retry later")
         self._requests += 1
         number = self._requests
         future: asyncio.Future[LogsReply] = asyncio.get_running_loop().create_future()
-        self._asked[number] = future
+        self._log_requests[number] = future
         try:
             await self._wire.send(LogsRequest(number, allocation, cursor, lines_max, wait_ms))
             async with asyncio.timeout(timeout_s + wait_ms / 1000):
@@ -138,7 +138,7 @@ class HeldSession:
                 f"node {self.node} did not answer in time", hint="is its agent running?", node=self.node
             ) from None
         finally:
-            self._asked.pop(number, None)
+            self._log_requests.pop(number, None)
 
     # --- frames -------------------------------------------------------------------------------
 
@@ -155,7 +155,7 @@ class HeldSession:
             return "idle"
         except BadFrame as error:
             self._log.warning("an agent sent a malformed frame", node=self.node, why=str(error))
-            await self._wire.refuse(
+            await self._wire.reject(
                 "bad-frame", f"a frame cannot be read: {error}", "upgrade the replicas before the agents"
             )
             return "bad-frame"
@@ -167,18 +167,18 @@ class HeldSession:
             case Heartbeat():
                 self._heartbeat = body.number
                 self.usage, self.node_usage = body.usage, body.node_usage
-                self._beaten.ring()
+                self._heartbeat_received.set()
             case Status():
                 if not self._statuses.full():  # otherwise the agent resends it
                     self._statuses.put_nowait(body)
             case LogsReply():
-                future = self._asked.get(body.id)
+                future = self._log_requests.get(body.id)
                 if future is not None and not future.done():
                     future.set_result(body)
             case Goodbye():
                 return f"agent left: {body.why}"
             case _:
-                return f"unexpected {kind_of(body)}"
+                return f"unexpected {message_type(body)}"
         return None
 
     # --- desired set --------------------------------------------------------------------------
@@ -186,49 +186,49 @@ class HeldSession:
     async def _push(self) -> None:
         """Send changes of the desired state, each after a read barrier."""
         while True:
-            await self._marked.wait()
-            if not (self._is_ours() and self._told.is_news()):
+            await self._dirty.wait()
+            if not (self._is_current() and self._desired.has_changes()):
                 continue  # any entry applied later marks the session dirty again
             try:
-                await self._door.barrier(timeout_s=BARRIER_S)
+                await self._proposer.barrier(timeout_s=BARRIER_S)
             except SkerryError:
-                self._marked.ring()
+                self._dirty.set()
                 await asyncio.sleep(RETRY_S)
                 continue
-            wanted = self._told.next() if self._is_ours() else None
-            if wanted is None:
+            desired = self._desired.next() if self._is_current() else None
+            if desired is None:
                 continue
             try:
-                for frame in frames(wanted):
+                for frame in split_frames(desired):
                     await self._wire.send(frame)
             except SessionLost:
                 return
 
-    def _is_ours(self) -> bool:
+    def _is_current(self) -> bool:
         """Return whether this agent is still the node's registered incarnation and the node is not lost."""
         known = self._state.registration(self.node)
         return known is not None and known.incarnation == self.hello.incarnation and not known.lost_index
 
     async def _confirm(self) -> None:
         """Forward the latest heartbeat to the leader as a lease renewal, and confirm it to the agent."""
-        told: tuple[str, ...] = ()
+        sent: tuple[str, ...] = ()
         while True:
-            await self._beaten.wait()
+            await self._heartbeat_received.wait()
             number = self._heartbeat
             try:
                 async with asyncio.timeout(BARRIER_S):
                     index, grant = await self._renewals.renew(Renewal(self.node, self.hello.incarnation, number))
             except (SkerryError, TimeoutError):
                 continue
-            if grant.code in HELLO_AGAIN:
-                await self._wire.refuse(grant.code, "the node has to register again", "open a new session")
+            if grant.code in REREGISTER_CODES:
+                await self._wire.reject(grant.code, "the node has to register again", "open a new session")
                 return
             if grant.code != GRANTED:
                 continue
             added = self._added()
-            news, told = added if added != told else (), added
+            changed, sent = added if added != sent else (), added
             try:
-                await self._wire.send(HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, news))
+                await self._wire.send(HeartbeatConfirmed(number, index, grant.lease_ms, grant.registration, changed))
             except SessionLost:
                 return
 
@@ -242,11 +242,11 @@ class HeldSession:
                 await self._wait_applied(status.known_index, timeout_s=PROPOSE_S)
                 await self._reports.wait()
                 index = await self._commit_reports(status.reports)
-                index = max(index, await self._answer_unknown(status.unknown))
+                index = max(index, await self._stop_unknown(status.unknown))
                 if not index:
-                    index = await self._door.barrier(timeout_s=BARRIER_S)
+                    index = await self._proposer.barrier(timeout_s=BARRIER_S)
             except StaleIncarnation as error:
-                await self._wire.refuse("stale-incarnation", str(error), "open a new session")
+                await self._wire.reject("stale-incarnation", str(error), "open a new session")
                 return
             except SkerryError as error:
                 self._log.warning("a status could not be committed", node=self.node, code=error.code, why=error.message)
@@ -259,33 +259,33 @@ class HeldSession:
     async def _commit_reports(self, reports: Sequence[AllocationStatus]) -> int:
         index = 0
         for first in range(0, len(reports), REPORTS_MAX):
-            part = tuple(reports[first : first + REPORTS_MAX])
-            command = ReportStatus(self.node, self.hello.incarnation, part, self._wall_ms())
-            applied = await self._door.propose(command, timeout_s=PROPOSE_S)
-            if applied.result.code in HELLO_AGAIN:
+            batch = tuple(reports[first : first + REPORTS_MAX])
+            command = ReportStatus(self.node, self.hello.incarnation, batch, self._wall_ms())
+            applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
+            if applied.result.code in REREGISTER_CODES:
                 raise StaleIncarnation(applied.result.message)
             index = applied.index
             unknown = getattr(applied.result, "unknown", ())
             if unknown:
                 await self._wait_applied(index, timeout_s=PROPOSE_S)
-                await self._answer_unknown(unknown)
+                await self._stop_unknown(unknown)
         return index
 
-    async def _answer_unknown(self, pairs: Sequence[tuple[str, int]]) -> int:
+    async def _stop_unknown(self, pairs: Sequence[tuple[str, int]]) -> int:
         """Commit stop records for unknown workloads on the node, and resend the full desired state."""
         if not pairs:
             return 0
         assignments, stops = self._state.desired_for(self.node)
         known = {(item.allocation, item.epoch) for item in assignments}
         known.update((item.allocation, item.epoch) for item in stops)
-        strangers = tuple(pair for pair in pairs if pair not in known)
-        self._told.forget()  # resend even if nothing changed
-        self.mark()
-        if not strangers:
+        orphans = tuple(pair for pair in pairs if pair not in known)
+        self._desired.reset()  # resend even if nothing changed
+        self.mark_dirty()
+        if not orphans:
             return 0
-        command = StopUnknown(self.node, strangers, self._wall_ms())
-        applied = await self._door.propose(command, timeout_s=PROPOSE_S)
-        self.mark()
+        command = StopUnknown(self.node, orphans, self._wall_ms())
+        applied = await self._proposer.propose(command, timeout_s=PROPOSE_S)
+        self.mark_dirty()
         return applied.index
 
 

@@ -10,36 +10,40 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from scheduler.session import OWNER_IS
+from scheduler.session import REDIRECT_PREFIX
 
-LOOK_S = 1.0
+POLL_S = 1.0
 SETTLED_S = 10.0
 SETTLED_S_MAX = 640.0
-MOVES_MAX = 50
+REDIRECTS_MAX = 50
 """Maximum number of redirects per poll, so that a large shard moves gradually."""
-APART_S = LOOK_S / MOVES_MAX
+REDIRECT_INTERVAL_S = POLL_S / REDIRECTS_MAX
 """Delay between two redirects. Each makes the owner send a node's full desired state."""
 
 
-class Held(Protocol):
+class Closable(Protocol):
     """An agent session on this replica."""
 
-    async def end(self, why: str) -> None:
+    async def end(self, reason: str) -> None:
         """Send `Goodbye` and close."""
         ...
 
 
-class Patience:
+class RedirectPolicy:
     """Decide which sessions to redirect, with exponential backoff per node. Does no I/O."""
 
     def __init__(self) -> None:
         self._since: dict[str, tuple[object, float]] = {}
         """Node to (session, time first seen in seconds)."""
-        self._told: dict[str, tuple[str, int]] = {}
+        self._redirected: dict[str, tuple[str, int]] = {}
         """Node to (owner it was redirected to, number of redirects)."""
 
     def due(
-        self, held: Mapping[str, object], owner_of: Callable[[str], str | None], targets: Sequence[str], now_s: float
+        self,
+        sessions: Mapping[str, object],
+        owner_of: Callable[[str], str | None],
+        targets: Sequence[str],
+        now_s: float,
     ) -> list[tuple[str, str]]:
         """Return up to `REDIRECTS_MAX` (node, owner) pairs that are due for a redirect.
 
@@ -48,29 +52,29 @@ class Patience:
             owner_of: Returns the owner of a node.
             targets: The peers that are reachable now.
         """
-        self._forget(held)
-        found: list[tuple[str, str]] = []
-        for node, session in held.items():
+        self._drop_closed(sessions)
+        redirects: list[tuple[str, str]] = []
+        for node, session in sessions.items():
             known = self._since.get(node)
             if known is None or known[0] is not session:
                 self._since[node] = known = (session, now_s)
             owner = owner_of(node)
             if owner is None or owner not in targets:
                 continue
-            before, times = self._told.get(node, ("", 0))
+            before, times = self._redirected.get(node, ("", 0))
             times = times if before == owner else 0
             if now_s - known[1] >= min(SETTLED_S * 2.0 ** min(times, 16), SETTLED_S_MAX):
-                self._told[node] = (owner, times + 1)
-                found.append((node, owner))
-                if len(found) >= MOVES_MAX:
+                self._redirected[node] = (owner, times + 1)
+                redirects.append((node, owner))
+                if len(redirects) >= REDIRECTS_MAX:
                     break
-        return found
+        return redirects
 
-    def _forget(self, held: Mapping[str, object]) -> None:
-        self._since = {node: since for node, since in self._since.items() if node in held}
+    def _drop_closed(self, sessions: Mapping[str, object]) -> None:
+        self._since = {node: since for node, since in self._since.items() if node in sessions}
 
 
-class Homing:
+class Redirector:
     """Periodically redirect this replica's sessions to their owners.
 
     Args:
@@ -83,23 +87,23 @@ class Homing:
     def __init__(
         self,
         *,
-        held: Callable[[], Mapping[str, Held]],
+        sessions: Callable[[], Mapping[str, Closable]],
         owner_of: Callable[[str], str | None],
         targets: Callable[[], Sequence[str]],
         now_s: Callable[[], float],
     ) -> None:
-        self._held = held
+        self._sessions = sessions
         self._owner_of = owner_of
         self._targets = targets
         self._now_s = now_s
-        self._patience = Patience()
+        self._policy = RedirectPolicy()
 
     async def run(self) -> None:
         """Redirect sessions until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            held = dict(self._held())
+            await asyncio.sleep(POLL_S)
+            sessions = dict(self._sessions())
             async with asyncio.TaskGroup() as group:
-                for node, owner in self._patience.due(held, self._owner_of, self._targets(), self._now_s()):
-                    group.create_task(held[node].end(OWNER_IS + owner))
-                    await asyncio.sleep(APART_S)
+                for node, owner in self._policy.due(sessions, self._owner_of, self._targets(), self._now_s()):
+                    group.create_task(sessions[node].end(REDIRECT_PREFIX + owner))
+                    await asyncio.sleep(REDIRECT_INTERVAL_S)

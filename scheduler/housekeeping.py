@@ -3,19 +3,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.log import Logger
 from raft.errors import SkerryError
 from scheduler.commands import Command, QuarantineJob, encode
 from scheduler.errors import JobError
 from scheduler.proposals import Committed, Consensus
-from scheduler.state import State
+from scheduler.state import FSM
 
 PROPOSE_S = 10.0
 RESTART_S = 0.1
 
 
-class Housekeeper:
+class Controller:
     """Base class of the controllers. Each subclass has a `run` loop that runs while this replica is the leader.
 
     Args:
@@ -24,12 +24,12 @@ class Housekeeper:
         wall_ms: Unix milliseconds.
     """
 
-    def __init__(self, *, consensus: Consensus, state: State, wall_ms: Callable[[], int], log: Logger) -> None:
+    def __init__(self, *, consensus: Consensus, state: FSM, wall_ms: Callable[[], int], log: Logger) -> None:
         self._consensus = consensus
         self._state = state
         self._wall_ms = wall_ms
         self._log = log
-        self._woken = Bell()
+        self._woken = Wakeup()
         """Signalled when a part of the state that this controller watches changes."""
 
     async def supervise(self, run: Callable[[], Awaitable[None]]) -> None:

@@ -15,17 +15,17 @@ def resolve_budget(spec: JobSpec) -> int:
     budget = spec.disruption_budget
     if budget is None:
         return 0
-    least, most = budget.min_available, budget.max_unavailable
-    if (least is None) is (most is None):
-        said = "neither minAvailable nor" if least is None else "both minAvailable and"
+    min_available, max_unavailable = budget.min_available, budget.max_unavailable
+    if (min_available is None) is (max_unavailable is None):
+        fields = "neither minAvailable nor" if min_available is None else "both minAvailable and"
         raise JobFileError(
-            f"disruptionBudget has {said} maxUnavailable",
+            f"disruptionBudget has {fields} maxUnavailable",
             hint="set one of them, such as minAvailable: 2 or maxUnavailable: 25%", field="disruptionBudget",
         )  # fmt: skip
-    if least is not None:
-        return _amount(least, spec.replicas)
-    return max(0, spec.replicas - _amount(most or 0, spec.replicas))
+    if min_available is not None:
+        return _count_rounded_up(min_available, spec.replicas)
+    return max(0, spec.replicas - _count_rounded_up(max_unavailable or 0, spec.replicas))
 
 
-def _amount(limit: int | str, replicas: int) -> int:
+def _count_rounded_up(limit: int | str, replicas: int) -> int:
     return limit if isinstance(limit, int) else -(-replicas * int(limit[:-1]) // 100)

@@ -24,11 +24,11 @@ from msgspec import UNSET
 from cluster.quantities import UnitError
 from scheduler.errors import JobFileError
 from scheduler.jobbudget import resolve_budget
-from scheduler.jobhints import ALIASES, HINTS, explained
-from scheduler.jobnetwork import check_network, container_ports, network, protocols
+from scheduler.jobhints import ALIASES, HINTS, validation_error
+from scheduler.jobnetwork import check_network, container_ports, network_mode, protocols
 from scheduler.jobrules import resolve_rules
 from scheduler.jobspec import ENV_NAME_MAX, ENV_NAME_PATTERN, QUANTITY_RANGES, JobSpec, Resources
-from scheduler.jobtext import check_plain, parse_text, refuse_foreign
+from scheduler.jobtext import check_plain, parse_text, reject_foreign
 from scheduler.jobupdate import resolve_update
 from scheduler.model import (
     EXTENDED_MAX,
@@ -42,7 +42,7 @@ from scheduler.model import (
     Toleration,
     Workload,
 )
-from scheduler.timetable import resolve_timetable
+from scheduler.timetable import resolve_schedule
 from scheduler.units import (
     format_cpu,
     format_memory,
@@ -61,7 +61,7 @@ TEXT_BYTES_MAX: Final = 128 << 10
 """Limit on command and environment together. It equals the kernel's limit for a single argument."""
 
 _RESOURCE: Final = re.compile(RESOURCE_PATTERN)
-_SHOWN: Final = 60
+_QUOTED_MAX: Final = 60
 """Maximum number of characters of an invalid name or value to quote in an error."""
 _ENV_NAME: Final = re.compile(ENV_NAME_PATTERN)
 
@@ -109,7 +109,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
     _check_environment(spec)
     check_network(spec)
     limits, requests = _amounts(spec.resources)
-    asked = spec.resources.requests
+    requested = spec.resources.requests
     policy = spec.restart_policy or _default_policy(spec.kind)
     _check_policy(spec, policy)
     _check_gang(spec)
@@ -124,7 +124,7 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         ports=tuple((port.name, port.host_port) for port in spec.ports),
         grace_s=spec.termination_grace_period_seconds,
         on_disconnect=spec.on_disconnect,
-        network=network(spec),
+        network=network_mode(spec),
         container_ports=container_ports(spec),
         protocols=protocols(spec),
         active_deadline_s=spec.active_deadline_seconds or 0,
@@ -141,12 +141,12 @@ def resolve(spec: JobSpec) -> ResolvedJob:
         spec.tolerations,
         resolve_rules(spec),
         resolve_update(spec),
-        _amount(asked.gpu, "resources.requests.gpu", parse_gpu_thousandths),
+        _parse_quantity(requested.gpu, "resources.requests.gpu", parse_gpu_thousandths),
         spec.preemption_policy,
         spec.gang,
-        resolve_timetable(spec),
-        _amount(asked.storage, "resources.requests.ephemeral-storage", parse_memory_bytes),
-        dict(sorted(asked.extended.items())),
+        resolve_schedule(spec),
+        _parse_quantity(requested.storage, "resources.requests.ephemeral-storage", parse_memory_bytes),
+        dict(sorted(requested.extended.items())),
         spec.pool,
         spec.scheduler_name or "",
         resolve_budget(spec),
@@ -161,11 +161,11 @@ def resolve(spec: JobSpec) -> ResolvedJob:
 
 
 def _spec(value: Mapping[str, Any]) -> JobSpec:
-    refuse_foreign(value)
+    reject_foreign(value)
     try:
         return msgspec.convert(_quantities_as_text(value), JobSpec, strict=True)
     except msgspec.ValidationError as error:
-        raise explained(str(error), value) from None
+        raise validation_error(str(error), value) from None
 
 
 def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -173,46 +173,46 @@ def _quantities_as_text(value: Mapping[str, Any]) -> Mapping[str, Any]:
     resources = value.get("resources")
     if not isinstance(resources, Mapping):
         return value
-    spelt = {part: _spelt(amounts) for part, amounts in resources.items()}
-    if isinstance(requests := spelt.get("requests"), Mapping):
-        spelt["requests"] = _named_apart(requests)
-    return {**value, "resources": spelt}
+    normalised = {part: _stringify(amounts) for part, amounts in resources.items()}
+    if isinstance(requests := normalised.get("requests"), Mapping):
+        normalised["requests"] = _group_extended(requests)
+    return {**value, "resources": normalised}
 
 
-def _named_apart(requests: Mapping[str, Any]) -> dict[str, Any]:
+def _group_extended(requests: Mapping[str, Any]) -> dict[str, Any]:
     """Move extended resources, such as ``example.com/fpga``, into their own field of the requests.
 
     A serialised `JobSpec` already has them there.
     """
-    read = requests.get("/")
-    if isinstance(read, Mapping):
-        requests = {name: amount for name, amount in requests.items() if name != "/"} | dict(read)
+    grouped = requests.get("/")
+    if isinstance(grouped, Mapping):
+        requests = {name: amount for name, amount in requests.items() if name != "/"} | dict(grouped)
     names = [name for name in requests if "/" in name and name not in ALIASES]
     if len(names) > EXTENDED_MAX:
         raise JobFileError(
             f"resources.requests has {len(names)} extended resources, more than {EXTENDED_MAX}",
             hint="advertise related resources under one name", field="resources.requests",
         )  # fmt: skip
-    named, apart = {}, dict(requests)
+    extended, built_in = {}, dict(requests)
     for name in names:
-        field, amount = f"resources.requests.{name[:_SHOWN]}", apart.pop(name)
+        field, amount = f"resources.requests.{name[:_QUOTED_MAX]}", built_in.pop(name)
         if _RESOURCE.fullmatch(name) is None or "kubernetes.io/" in name:
             raise JobFileError(
                 f"{field}: invalid resource name",
                 hint="write a domain and a name, as the nodes advertise it, such as example.com/fpga", field=field,
             )  # fmt: skip
-        if isinstance(amount, str) and amount.isascii() and amount.isdigit() and len(amount) <= _SHOWN:
+        if isinstance(amount, str) and amount.isascii() and amount.isdigit() and len(amount) <= _QUOTED_MAX:
             amount = int(amount)
         if type(amount) is not int or not 1 <= amount <= UNITS_MAX:
             raise JobFileError(
-                f"{field}: {str(amount)[:_SHOWN]!r} is not a whole number from 1 to {UNITS_MAX}",
+                f"{field}: {str(amount)[:_QUOTED_MAX]!r} is not a whole number from 1 to {UNITS_MAX}",
                 hint="extended resources are requested in whole units; omit those you do not need", field=field,
             )  # fmt: skip
-        named[name] = amount
-    return {**apart, "/": named} if named else apart
+        extended[name] = amount
+    return {**built_in, "/": extended} if extended else built_in
 
 
-def _spelt(amounts: object) -> object:
+def _stringify(amounts: object) -> object:
     if not isinstance(amounts, Mapping):
         return amounts
     return {
@@ -251,16 +251,18 @@ def _check_environment(spec: JobSpec) -> None:
 
 def _amounts(resources: Resources) -> tuple[Limits, tuple[int, int, int]]:
     """Return (limits, requests), with the requests in the order cpu, memory, pids."""
-    asked, bound = resources.requests, resources.limits
-    limit_cpu = _cpu(bound.cpu, "limits")
-    limit_memory = _memory(bound.memory, "limits")
-    cpu = _cpu(asked.cpu, "requests") or limit_cpu or DEFAULT_CPU_MILLICORES
-    memory = _memory(asked.memory, "requests") or limit_memory or DEFAULT_MEMORY_BYTES
-    pids = asked.pids or (min(bound.pids, DEFAULT_PIDS) if asked.pids is None and bound.pids else DEFAULT_PIDS)
-    limit_pids = bound.pids or max(DEFAULT_PIDS_LIMIT, pids)
-    _check_order("cpu", cpu, limit_cpu, format_cpu)
-    _check_order("memory", memory, limit_memory, format_memory)
-    _check_order("pids", pids, limit_pids, str)
+    requested, limited = resources.requests, resources.limits
+    limit_cpu = _cpu(limited.cpu, "limits")
+    limit_memory = _memory(limited.memory, "limits")
+    cpu = _cpu(requested.cpu, "requests") or limit_cpu or DEFAULT_CPU_MILLICORES
+    memory = _memory(requested.memory, "requests") or limit_memory or DEFAULT_MEMORY_BYTES
+    pids = requested.pids or (
+        min(limited.pids, DEFAULT_PIDS) if requested.pids is None and limited.pids else DEFAULT_PIDS
+    )
+    limit_pids = limited.pids or max(DEFAULT_PIDS_LIMIT, pids)
+    _check_within_limit("cpu", cpu, limit_cpu, format_cpu)
+    _check_within_limit("memory", memory, limit_memory, format_memory)
+    _check_within_limit("pids", pids, limit_pids, str)
     return Limits(limit_cpu, limit_memory, limit_pids), (cpu, memory, pids)
 
 
@@ -291,24 +293,24 @@ def _check_tolerations(tolerations: tuple[Toleration, ...]) -> None:
             )
 
 
-def _check_order(name: str, request: int, limit: int, shown: Callable[[int], str]) -> None:
+def _check_within_limit(name: str, request: int, limit: int, formatter: Callable[[int], str]) -> None:
     if limit and request > limit:
         raise JobFileError(
-            f"resources.requests.{name} ({shown(request)}) is more than resources.limits.{name} ({shown(limit)})",
+            f"resources.requests.{name} ({formatter(request)}) is more than resources.limits.{name} ({formatter(limit)})",
             hint="request at most the limit, or raise the limit",
             field=f"resources.requests.{name}",
         )
 
 
 def _cpu(text: str | None, part: str) -> int:
-    return _amount(text, f"resources.{part}.cpu", parse_cpu_millicores)
+    return _parse_quantity(text, f"resources.{part}.cpu", parse_cpu_millicores)
 
 
 def _memory(text: str | None, part: str) -> int:
-    return _amount(text, f"resources.{part}.memory", parse_memory_bytes)
+    return _parse_quantity(text, f"resources.{part}.memory", parse_memory_bytes)
 
 
-def _amount(text: str | None, field: str, parse: Any) -> int:
+def _parse_quantity(text: str | None, field: str, parse: Any) -> int:
     if text is None:
         return 0
     try:

@@ -26,15 +26,15 @@ from scheduler.jobspec import (
 )
 from scheduler.model import (
     LabelSelector,
-    NeighbourTerm,
+    PodAffinityTerm,
     NodeTerm,
     Requirement,
     SpreadConstraint,
     Toleration,
-    WeightedNeighbourTerm,
+    WeightedPodAffinityTerm,
     WeightedNodeTerm,
 )
-from scheduler.timetable import FORM
+from scheduler.timetable import SCHEDULE_HINT
 
 _PATH: Final = re.compile(r" - at (?:`key` in )?`(?:key in )?\$?([^`]*)`$")
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `([^`]*)`")
@@ -96,13 +96,15 @@ HINTS: Final = {
     "auto_rollback": "use true or false",
     "minReadySeconds": "use whole seconds from 0 to 3600",
     "progressDeadlineSeconds": "use whole seconds from 1 to 86400",
-    "schedule": FORM,
+    "schedule": SCHEDULE_HINT,
     "timeZone": "name a zone of the tz database, such as Europe/Zurich; UTC is the default",
     "schedulerName": "name a profile, such as binpack; `skerry scheduler show` lists them",
     "concurrencyPolicy": "use Forbid (the default: skip a run while the previous one is active) or Replace",
 }
 
-_OF_ONE_JOB: Final = "all allocations of a job have its labels, whatever their revision: write them into labelSelector"
+_LABEL_KEYS_HINT: Final = (
+    "all allocations of a job have its labels, whatever their revision: write them into labelSelector"
+)
 
 ALIASES: Final = {
     "image": "Skerry runs programs of the node, not images: use command",
@@ -135,8 +137,8 @@ ALIASES: Final = {
     "spec": "put its fields in the job itself",
     "completions": "each replica of a batch runs to completion once: it is called replicas",
     "parallelism": "all replicas run at once, as far as capacity allows",
-    "matchLabelKeys": _OF_ONE_JOB,
-    "mismatchLabelKeys": _OF_ONE_JOB,
+    "matchLabelKeys": _LABEL_KEYS_HINT,
+    "mismatchLabelKeys": _LABEL_KEYS_HINT,
 }
 
 
@@ -164,19 +166,19 @@ _FIELDS_BY_LAST: Final = {
     "matchFields": _fields(Requirement),
     "labelSelector": _fields(LabelSelector),
     "namespaceSelector": _fields(LabelSelector),
-    "podAffinityTerm": _fields(NeighbourTerm),
+    "podAffinityTerm": _fields(PodAffinityTerm),
     "topologySpreadConstraints": _fields(SpreadConstraint),
     f"nodeAffinity.{REQUIRED}": _fields(NodeTerms),
     f"nodeAffinity.{PREFERRED}": _fields(WeightedNodeTerm),
-    f"podAffinity.{REQUIRED}": _fields(NeighbourTerm),
-    f"podAffinity.{PREFERRED}": _fields(WeightedNeighbourTerm),
-    f"podAntiAffinity.{REQUIRED}": _fields(NeighbourTerm),
-    f"podAntiAffinity.{PREFERRED}": _fields(WeightedNeighbourTerm),
+    f"podAffinity.{REQUIRED}": _fields(PodAffinityTerm),
+    f"podAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
+    f"podAntiAffinity.{REQUIRED}": _fields(PodAffinityTerm),
+    f"podAntiAffinity.{PREFERRED}": _fields(WeightedPodAffinityTerm),
 }
 """The known fields of each object, keyed by the last segment of its path, or the last two if that is ambiguous."""
 
 
-def explained(message: str, value: object) -> JobFileError:
+def validation_error(message: str, value: object) -> JobFileError:
     """Convert a msgspec validation message to an error with field path and hint."""
     where = _PATH.search(message)
     text = message[: where.start()] if where else message
@@ -184,22 +186,22 @@ def explained(message: str, value: object) -> JobFileError:
     if unknown := _UNKNOWN.match(text):
         field = unknown.group(1)
         full = f"{path}.{field}" if path else field
-        return JobFileError(f"{full} is not a job field", hint=_nearest(field, path), field=full)
+        return JobFileError(f"{full} is not a job field", hint=_unknown_field_hint(field, path), field=full)
     if missing := _MISSING.match(text):
         field = missing.group(1)
         full = f"{path}.{field}" if path else field
         return JobFileError(f"{full} is missing", hint=HINTS.get(field, "add it"), field=full)
     if path.endswith("[...]"):
-        path = _located(path, value)
-    wrong = text[0].lower() + text[1:].replace("`", "")
-    return JobFileError(f"{path or 'the job'}: {wrong}", hint=_hint(path), field=path)
+        path = _resolve_key(path, value)
+    problem = text[0].lower() + text[1:].replace("`", "")
+    return JobFileError(f"{path or 'the job'}: {problem}", hint=_hint(path), field=path)
 
 
 def _last(path: str, count: int = 1) -> str:
     return ".".join(re.sub(r"\[[^\]]*\]", "", path).split(".")[-count:])
 
 
-def _nearest(field: str, path: str) -> str:
+def _unknown_field_hint(field: str, path: str) -> str:
     known = _FIELDS_BY_LAST.get(_last(path), []) or _FIELDS_BY_LAST.get(_last(path, 2), [])
     folded = {name.lower().replace("_", ""): name for name in known}
     if "/" in field and _last(path) == "limits":
@@ -226,7 +228,7 @@ def _hint(path: str) -> str:
     return "see the job file reference"
 
 
-def _located(path: str, value: object) -> str:
+def _resolve_key(path: str, value: object) -> str:
     """Replace msgspec's ``[...]`` in a path with the key of the invalid mapping value."""
     owner = path[: -len("[...]")]
     mapping = value.get(owner) if isinstance(value, Mapping) else None

@@ -13,7 +13,7 @@ def check_network(spec: JobSpec) -> None:
             field="ports",
         )  # fmt: skip
     for position, port in enumerate(spec.ports):
-        if port.protocol == "UDP" and network(spec) != "host":
+        if port.protocol == "UDP" and network_mode(spec) != "host":
             raise JobFileError(
                 f"ports[{position}].protocol: a bridge network publishes only TCP ports",
                 hint="use network host, and leave containerPort out", field=f"ports[{position}].protocol",
@@ -26,19 +26,19 @@ def check_network(spec: JobSpec) -> None:
             )
 
 
-def network(spec: JobSpec) -> str:
+def network_mode(spec: JobSpec) -> str:
     """Return the network mode that the job sets or needs. "" leaves the choice to the node."""
-    return spec.network or ("bridge" if _translates(spec) else "host" if _listens_to_udp(spec) else "")
+    return spec.network or ("bridge" if _maps_ports(spec) else "host" if _uses_udp(spec) else "")
 
 
 def container_ports(spec: JobSpec) -> tuple[int, ...]:
     """Return the container ports, or () if each equals its host port."""
-    return tuple(map(_container_port, spec.ports)) if _translates(spec) else ()
+    return tuple(map(_container_port, spec.ports)) if _maps_ports(spec) else ()
 
 
 def protocols(spec: JobSpec) -> tuple[str, ...]:
     """Return the protocol of each port, or () if all are TCP."""
-    return tuple(port.protocol for port in spec.ports) if _listens_to_udp(spec) else ()
+    return tuple(port.protocol for port in spec.ports) if _uses_udp(spec) else ()
 
 
 def _check_ports(ports: tuple[Port, ...]) -> None:
@@ -63,9 +63,9 @@ def _container_port(port: Port) -> int:
     return port.host_port if port.container_port is None else port.container_port
 
 
-def _translates(spec: JobSpec) -> bool:
+def _maps_ports(spec: JobSpec) -> bool:
     return any(_container_port(port) != port.host_port for port in spec.ports)
 
 
-def _listens_to_udp(spec: JobSpec) -> bool:
+def _uses_udp(spec: JobSpec) -> bool:
     return any(port.protocol == "UDP" for port in spec.ports)

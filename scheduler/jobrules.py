@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from scheduler.contradictions import never_met
+from scheduler.contradictions import contradictory_key
 from scheduler.errors import JobFileError
 from scheduler.jobspec import PREFERRED, REQUIRED, Affinity, JobSpec, NodeAffinity, WorkloadAffinity
 from scheduler.model import (
@@ -15,70 +15,72 @@ from scheduler.model import (
     NO_RULES,
     REQUIREMENTS_MAX,
     LabelSelector,
-    Neighbours,
-    NeighbourTerm,
+    PodAffinityRules,
+    PodAffinityTerm,
     NodeTerm,
     Requirement,
-    Rules,
+    PlacementRules,
     SpreadConstraint,
-    WeightedNeighbourTerm,
+    WeightedPodAffinityTerm,
 )
 from scheduler.units import whole_number
 
-RESERVED: Final = "skerry/"
+RESERVED_PREFIX: Final = "skerry/"
 NODE_NAME: Final = "metadata.name"
 _HARD: Final = "DoNotSchedule"
 
 
-def resolve_rules(spec: JobSpec) -> Rules:
+def resolve_rules(spec: JobSpec) -> PlacementRules:
     """Validate and normalise the job's placement rules.
 
     Raises:
         JobFileError: A rule is invalid or can never be met.
     """
     _check_labels(spec)
-    asked = spec.affinity or Affinity()
-    nodes = asked.node_affinity or NodeAffinity()
+    affinity = spec.affinity or Affinity()
+    nodes = affinity.node_affinity or NodeAffinity()
     for field, term in _node_terms(nodes):
         _check_node_term(field, term)
-    near, apart = asked.pod_affinity or WorkloadAffinity(), asked.pod_anti_affinity or WorkloadAffinity()
-    for field, neighbour in (*_neighbour_terms("podAffinity", near), *_neighbour_terms("podAntiAffinity", apart)):
-        if neighbour.label_selector is None:
+    near, apart = affinity.pod_affinity or WorkloadAffinity(), affinity.pod_anti_affinity or WorkloadAffinity()
+    for field, pod_term in (*_pod_terms("podAffinity", near), *_pod_terms("podAntiAffinity", apart)):
+        if pod_term.label_selector is None:
             raise JobFileError(
                 f"{field}.labelSelector is missing, so the term matches no workload",
                 hint="name labels, such as labelSelector: {matchLabels: {app: db}}; {} means every workload",
                 field=f"{field}.labelSelector",
             )
-        _check_selector(f"{field}.labelSelector", neighbour.label_selector)
-        _check_namespaces(f"{field}.namespaceSelector", neighbour.namespace_selector)
+        _check_selector(f"{field}.labelSelector", pod_term.label_selector)
+        _check_namespaces(f"{field}.namespaceSelector", pod_term.namespace_selector)
     _check_spread(spec.spread)
-    _check_possible(spec, nodes, near, apart)
-    rules = Rules(
+    _check_satisfiable(spec, nodes, near, apart)
+    rules = PlacementRules(
         tuple(sorted(spec.labels.items())),
         None if nodes.required is None else nodes.required.node_selector_terms,
         nodes.preferred,
-        Neighbours(
-            tuple(map(_plain, near.required)),
-            tuple(map(_plain, apart.required)),
-            tuple(map(_plain_weighted, near.preferred)),
-            tuple(map(_plain_weighted, apart.preferred)),
+        PodAffinityRules(
+            tuple(map(_normalise, near.required)),
+            tuple(map(_normalise, apart.required)),
+            tuple(map(_normalise_weighted, near.preferred)),
+            tuple(map(_normalise_weighted, apart.preferred)),
         ),
         tuple(replace(each, label_selector=_expressions(each.label_selector)) for each in spec.spread),
     )
     return NO_RULES if rules == NO_RULES else rules
 
 
-def _check_possible(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
+def _check_satisfiable(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, apart: WorkloadAffinity) -> None:
     """Reject rules that no node could satisfy, whatever its labels."""
     always = [Requirement(key, "In", (value,)) for key, value in spec.node_selector.items()]
     always += [Requirement(each.topology_key, "Exists") for each in near.required]
     always += [Requirement(each.topology_key, "Exists") for each in spec.spread if each.when_unsatisfiable == _HARD]
     terms = nodes.required.node_selector_terms if nodes.required else ()
-    unmet = [never_met((*term.match_expressions, *always)) or never_met(term.match_fields) for term in terms]
+    unmet = [
+        contradictory_key((*term.match_expressions, *always)) or contradictory_key(term.match_fields) for term in terms
+    ]
     if terms and all(unmet):  # the terms are ORed, so one satisfiable term is enough
-        _refuse_contradiction(f"affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0]", unmet[0])
-    for number, neighbour in enumerate(near.required):
-        if neighbour in apart.required:
+        _reject_contradiction(f"affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0]", unmet[0])
+    for number, pod_term in enumerate(near.required):
+        if pod_term in apart.required:
             raise JobFileError(
                 f"affinity.podAffinity.{REQUIRED}[{number}] also appears in podAntiAffinity",
                 hint="a term cannot be both affinity and anti-affinity: leave one of the two out",
@@ -86,11 +88,11 @@ def _check_possible(spec: JobSpec, nodes: NodeAffinity, near: WorkloadAffinity, 
             )
 
 
-def _refuse_contradiction(field: str, key: str) -> None:
+def _reject_contradiction(field: str, key: str) -> None:
     if key:
-        asked_of = key if key == NODE_NAME else f"label {key}"
+        subject = key if key == NODE_NAME else f"label {key}"
         raise JobFileError(
-            f"{field}: the requirements on {asked_of} contradict each other",
+            f"{field}: the requirements on {subject} contradict each other",
             hint="nodeSelector, topologyKey and all expressions of a term have to hold together: leave one out",
             field=field,
         )
@@ -98,26 +100,26 @@ def _refuse_contradiction(field: str, key: str) -> None:
 
 def _check_labels(spec: JobSpec) -> None:
     for key in spec.labels:
-        if key.startswith(RESERVED):
+        if key.startswith(RESERVED_PREFIX):
             raise JobFileError(
-                f"labels.{key}: labels that begin with {RESERVED} are reserved",
+                f"labels.{key}: labels that begin with {RESERVED_PREFIX} are reserved",
                 hint="use a key of your own, such as app; every workload has skerry/job, its job's name",
                 field=f"labels.{key}",
             )
 
 
 def _node_terms(nodes: NodeAffinity) -> Iterator[tuple[str, NodeTerm]]:
-    place = "affinity.nodeAffinity"
+    path = "affinity.nodeAffinity"
     for number, term in enumerate(nodes.required.node_selector_terms if nodes.required else ()):
-        yield f"{place}.{REQUIRED}.nodeSelectorTerms[{number}]", term
+        yield f"{path}.{REQUIRED}.nodeSelectorTerms[{number}]", term
     for number, weighted in enumerate(nodes.preferred):
-        yield f"{place}.{PREFERRED}[{number}].preference", weighted.preference
+        yield f"{path}.{PREFERRED}[{number}].preference", weighted.preference
 
 
-def _neighbour_terms(kind: str, asked: WorkloadAffinity) -> Iterator[tuple[str, NeighbourTerm]]:
-    for number, term in enumerate(asked.required):
+def _pod_terms(kind: str, affinity: WorkloadAffinity) -> Iterator[tuple[str, PodAffinityTerm]]:
+    for number, term in enumerate(affinity.required):
         yield f"affinity.{kind}.{REQUIRED}[{number}]", term
-    for number, weighted in enumerate(asked.preferred):
+    for number, weighted in enumerate(affinity.preferred):
         yield f"affinity.{kind}.{PREFERRED}[{number}].podAffinityTerm", weighted.pod_affinity_term
 
 
@@ -149,7 +151,7 @@ def _check_selector(field: str, selector: LabelSelector | None) -> None:
         )
     for number, requirement in enumerate(selector.match_expressions if selector else ()):
         _check_requirement(f"{field}.matchExpressions[{number}]", requirement, of_nodes=False)
-    _refuse_contradiction(field, never_met(selector.requirements()) if selector else "")
+    _reject_contradiction(field, contradictory_key(selector.requirements()) if selector else "")
 
 
 def _check_namespaces(field: str, selector: LabelSelector | None) -> None:
@@ -218,7 +220,7 @@ def _expressions(selector: LabelSelector | None) -> LabelSelector | None:
     return None if selector is None else LabelSelector({}, selector.requirements())
 
 
-def _plain(term: NeighbourTerm) -> NeighbourTerm:
+def _normalise(term: PodAffinityTerm) -> PodAffinityTerm:
     return replace(
         term,
         label_selector=_expressions(term.label_selector),
@@ -226,5 +228,5 @@ def _plain(term: NeighbourTerm) -> NeighbourTerm:
     )
 
 
-def _plain_weighted(weighted: WeightedNeighbourTerm) -> WeightedNeighbourTerm:
-    return replace(weighted, pod_affinity_term=_plain(weighted.pod_affinity_term))
+def _normalise_weighted(weighted: WeightedPodAffinityTerm) -> WeightedPodAffinityTerm:
+    return replace(weighted, pod_affinity_term=_normalise(weighted.pod_affinity_term))

@@ -32,14 +32,14 @@ from scheduler.model import (
     LabelKey,
     LabelValue,
     Name,
-    NeighbourTerm,
+    PodAffinityTerm,
     NodeTerm,
     PortNumber,
     Quantity,
     RestartPolicy,
     SpreadConstraint,
     Toleration,
-    WeightedNeighbourTerm,
+    WeightedPodAffinityTerm,
     WeightedNodeTerm,
 )
 from scheduler.units import CPU_MILLICORES_MAX, GPUS_MAX, MEMORY_BYTES_MAX
@@ -48,7 +48,7 @@ REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 ENV_NAME_PATTERN: Final = r"^[A-Za-z_][A-Za-z0-9_]*$(?!\n)"
 ENV_NAME_MAX: Final = 256
-READY_S: Final = 5
+DEFAULT_MIN_READY_S: Final = 5
 """Default of ``minReadySeconds``."""
 QUANTITY_RANGES: Final = {
     "cpu": (0.001, CPU_MILLICORES_MAX // 1000),
@@ -75,8 +75,8 @@ class NodeAffinity(Struct, frozen=True, forbid_unknown_fields=True):
 class WorkloadAffinity(Struct, frozen=True, forbid_unknown_fields=True):
     """Required and preferred terms of pod affinity or anti-affinity."""
 
-    required: Annotated[tuple[NeighbourTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=REQUIRED)
-    preferred: Annotated[tuple[WeightedNeighbourTerm, ...], Meta(max_length=TERMS_MAX)] = field(
+    required: Annotated[tuple[PodAffinityTerm, ...], Meta(max_length=TERMS_MAX)] = field(default=(), name=REQUIRED)
+    preferred: Annotated[tuple[WeightedPodAffinityTerm, ...], Meta(max_length=TERMS_MAX)] = field(
         default=(), name=PREFERRED
     )
 
@@ -123,13 +123,15 @@ class Resources(Struct, frozen=True, forbid_unknown_fields=True):
     limits: ResourceSet = field(default_factory=ResourceSet)
 
 
-Share = Annotated[str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4, description="percentage, such as 25%")]
+Percentage = Annotated[
+    str, Meta(pattern=r"^(100|[1-9]?[0-9])%$(?!\n)", max_length=4, description="percentage, such as 25%")
+]
 
 
 class RollingUpdate(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """How many allocations may be unavailable at a time during an update."""
 
-    max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | Share = "25%"
+    max_unavailable: Annotated[int, Meta(ge=1, le=REPLICAS_MAX)] | Percentage = "25%"
 
 
 class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
@@ -146,8 +148,8 @@ class Strategy(Struct, frozen=True, forbid_unknown_fields=True):
 class DisruptionBudget(Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     """How many allocations must stay available during preemption and drains. Set exactly one field."""
 
-    min_available: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Share | None = None
-    max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Share | None = None
+    min_available: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
+    max_unavailable: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] | Percentage | None = None
 
 
 class JobSpec(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -217,11 +219,11 @@ def job_schemas() -> dict[str, Any]:
     _, schemas = msgspec.json.schema_components([JobSpec], ref_template="#/components/schemas/{name}")
     requests = schemas[Requests.__name__]
     for fields in (requests["properties"], schemas[ResourceSet.__name__]["properties"]):
-        for name, (least, most) in QUANTITY_RANGES.items():
+        for name, (minimum, maximum) in QUANTITY_RANGES.items():
             if name in fields:
                 forms = fields[name]["anyOf"]
                 next(form for form in forms if form["type"] == "string")["pattern"] = f"^{QUANTITY_PATTERN}$"
-                forms.append({"type": "number", "minimum": least, "maximum": most})
+                forms.append({"type": "number", "minimum": minimum, "maximum": maximum})
     extended = requests["properties"]["/"]
     extended["description"] = "Extended resources in normalised form. Job files list them next to cpu and memory."
     digits = {"type": "string", "pattern": "^[0-9]+$", "maxLength": 10}

@@ -17,7 +17,7 @@ from scheduler.errors import JobFileError
 from scheduler.model import JOB_FILE_BYTES_MAX
 
 FORMATS: Final = ("toml", "yaml", "json")
-_ENDINGS: Final = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
+_EXTENSIONS: Final = {".toml": "toml", ".yaml": "yaml", ".yml": "yaml", ".json": "json"}
 DEPTH_MAX: Final = 32
 _INTEGER_BITS_MAX: Final = 1024
 """Far above the limit of any field. Python refuses to format much larger integers, even for an error message."""
@@ -47,7 +47,7 @@ def parse_text(text: str | bytes, *, name: str | None = None, format: str | None
 
 
 def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
-    chosen = _format_of(plain) if name is None and format is None else _format(name, format)
+    chosen = _detect_format(plain) if name is None and format is None else _format(name, format)
     loaders: dict[str, Callable[[str], Any]] = {"toml": tomllib.loads, "yaml": _load_yaml, "json": _load_json}
     try:
         loaded = loaders[chosen](plain)
@@ -58,7 +58,7 @@ def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
     except (ValueError, LookupError, yaml.YAMLError) as error:  # PyYAML raises KeyError for `!!bool x`
         raise JobFileError(
             f"this is not valid {chosen.upper()}: {_one_line(error)}",
-            hint=f"fix the {chosen.upper()}, or use the matching file extension: {', '.join(_ENDINGS)}",
+            hint=f"fix the {chosen.upper()}, or use the matching file extension: {', '.join(_EXTENSIONS)}",
             field="",
         ) from None
     if not isinstance(loaded, dict):
@@ -71,7 +71,7 @@ def _parse(plain: str, name: str | None, format: str | None) -> dict[str, Any]:
     return loaded
 
 
-def refuse_foreign(document: object) -> None:
+def reject_foreign(document: object) -> None:
     """Raise JobFileError if the document is a Kubernetes manifest, a Compose file or a Nomad job."""
     if not isinstance(document, Mapping) or "command" in document:
         return
@@ -128,17 +128,17 @@ def _format(name: str | None, format: str | None) -> str:
         if format.lower() in FORMATS:
             return format.lower()
         raise JobFileError(f"{format!r} is not a job file format", hint=f"use one of: {', '.join(FORMATS)}", field="")
-    for ending, known in _ENDINGS.items():
-        if name is not None and name.lower().endswith(ending):
+    for extension, known in _EXTENSIONS.items():
+        if name is not None and name.lower().endswith(extension):
             return known
     raise JobFileError(
         f"the extension of {name!r} is not a known format",
-        hint=f"use one of {', '.join(_ENDINGS)}",
+        hint=f"use one of {', '.join(_EXTENSIONS)}",
         field="",
     )
 
 
-def _format_of(text: str) -> str:
+def _detect_format(text: str) -> str:
     """Detect the format from the first significant line: ``key =`` is TOML, anything else YAML, which includes JSON."""
     lines = (line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#"))
     return "toml" if "=" in next(lines, "").partition(":")[0] else "yaml"
@@ -163,19 +163,19 @@ def _decoded(text: str | bytes) -> str:
 
 
 def _load_json(text: str) -> Any:
-    return json.loads(text, object_pairs_hook=_pairs, parse_constant=_refuse_constant)
+    return json.loads(text, object_pairs_hook=_pairs, parse_constant=_reject_constant)
 
 
 def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    mapping: dict[str, Any] = {}
     for key, value in pairs:
-        if key in found:
-            raise _twice(key)
-        found[key] = value
-    return found
+        if key in mapping:
+            raise _duplicate_key(key)
+        mapping[key] = value
+    return mapping
 
 
-def _refuse_constant(name: str) -> Any:
+def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not a JSON number")
 
 
@@ -195,19 +195,19 @@ class _Loader(yaml.SafeLoader):
 
 
 def _mapping(loader: _Loader, node: yaml.MappingNode) -> dict[Any, Any]:
-    found: dict[Any, Any] = {}
+    mapping: dict[Any, Any] = {}
     for key_node, value_node in node.value:
         key = loader.construct_object(key_node, deep=True)
         if not isinstance(key, str):
             raise JobFileError(
-                f"line {key_node.start_mark.line + 1}: the key {_shown(key)} is not a string",
+                f"line {key_node.start_mark.line + 1}: the key {_quote(key)} is not a string",
                 hint="put keys in quotes",
                 field="",
             )
-        if key in found:
-            raise _twice(key)
-        found[key] = loader.construct_object(value_node, deep=True)
-    return found
+        if key in mapping:
+            raise _duplicate_key(key)
+        mapping[key] = loader.construct_object(value_node, deep=True)
+    return mapping
 
 
 _Loader.yaml_constructors = {
@@ -227,7 +227,7 @@ def _load_yaml(text: str) -> Any:
         documents = []
         while loader.check_data():  # type: ignore[no-untyped-call]
             if (document := loader.get_data()) is not None:
-                refuse_foreign(document)
+                reject_foreign(document)
                 documents.append(document)
     except yaml.constructor.ConstructorError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else 0
@@ -247,8 +247,8 @@ def _load_yaml(text: str) -> Any:
     return documents[0] if documents else None
 
 
-def _twice(key: str) -> JobFileError:
-    return JobFileError(f"the key {_shown(key)} is written twice", hint="keep one of the two", field=key)
+def _duplicate_key(key: str) -> JobFileError:
+    return JobFileError(f"the key {_quote(key)} is written twice", hint="keep one of the two", field=key)
 
 
 def _too_deep(path: str) -> JobFileError:
@@ -265,7 +265,7 @@ def _one_line(error: Exception) -> str:
     return " ".join(text.split())[:300]
 
 
-def _shown(value: object) -> str:
+def _quote(value: object) -> str:
     return repr(value)[:60]
 
 

@@ -14,8 +14,8 @@ from msgspec import Struct
 from cluster.trace import lease_sample
 from scheduler.commands import Loss, NodeSettled, NodesLost, RegisterNode, SetNodeTaints
 from scheduler.errors import NodeInUse
-from scheduler.flapping import FLAPPING, Flaps
-from scheduler.leases import MS_NS, LeaseTable, Overdue, Registered
+from scheduler.flapping import FLAPPING, FlapDetector
+from scheduler.leases import MS_NS, LeaseTable, Overdue, LeaseHolder
 from scheduler.protocols import Trace
 from scheduler.renewals import (
     GRANTED,
@@ -25,11 +25,11 @@ from scheduler.renewals import (
     Grant,
     LeaseManager,
     Renewal,
-    RenewCall,
-    RenewReply,
-    sharing_s,
+    RenewRequest,
+    RenewResponse,
+    batch_delay_s,
 )
-from scheduler.state.losses import in_use
+from scheduler.state.losses import reject_if_in_use
 from scheduler.state.nodes import Registration
 from scheduler.state.results import LossResult
 
@@ -38,7 +38,7 @@ LOSSES_MAX = 64
 DUPLICATE_ALERT_NS = 15_000 * MS_NS
 """How long the alert outlasts a duplicate agent's last attempt; several times the agent's longest retry interval."""
 DUPLICATE_ALERTS_MAX = 16
-TOLD_MAX = 64
+TRACED_RENEWALS_MAX = 64
 """Maximum number of renewals listed in one trace event."""
 
 
@@ -51,18 +51,18 @@ class _Duplicate(Struct, frozen=True):
     last_ns: int
 
 
-class LeaseKeeper(LeaseManager):
+class NodeLeaseManager(LeaseManager):
     """Grant and expire node leases while this replica is the leader."""
 
-    def __init__(self, *, trace: Trace, **parts: Any) -> None:
-        super().__init__(**parts)
+    def __init__(self, *, trace: Trace, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
         self._trace = trace
         self._table: LeaseTable | None = None
         self._unsettled: dict[str, None] = {}
         self._settling: dict[str, None] = {}
-        self._flaps = Flaps(0)
+        self._flaps = FlapDetector(0)
         self._untainting: asyncio.Task[None] | None = None
-        self._refused: dict[str, int] = {}
+        self._rejected: dict[str, int] = {}
         self._duplicates: dict[str, _Duplicate] = {}
         self._confirmed_rounds = 0
         self.alert = ""
@@ -70,59 +70,61 @@ class LeaseKeeper(LeaseManager):
 
     # -- renewals ----------------------------------------------------------------------------------
 
-    async def renew(self, call: RenewCall) -> RenewReply:
+    async def renew(self, request: RenewRequest) -> RenewResponse:
         """Record the renewals, then confirm them with a quorum round that starts afterwards.
 
         Raises:
             NotLeader: This replica is not the leader, or has not caught up yet.
             NoQuorum: No majority responded.
         """
-        table = self._reigning()
+        table = self._active_table()
         now_ns = self._now_ns()
-        noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in call.renewals]
-        wait_s = sharing_s(self._rules.lease_ns, call)
-        index = await self._consensus.read_index(timeout_s=call.timeout_ms / 1000, wait_s=wait_s)
-        if self._reigning() is not table:
-            raise self._not_leading()
-        grants = tuple(self._grant(table, r, was) for r, was in zip(call.renewals, noted, strict=True))
-        self._tell_confirmed(call, grants, now_ns)
-        return RenewReply(index, grants)
+        recorded = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
+        wait_s = batch_delay_s(self._rules.lease_ns, request)
+        index = await self._consensus.read_index(timeout_s=request.timeout_ms / 1000, wait_s=wait_s)
+        if self._active_table() is not table:
+            raise self._not_leader()
+        grants = tuple(self._grant(table, r, was) for r, was in zip(request.renewals, recorded, strict=True))
+        self._trace_confirmed(request, grants, now_ns)
+        return RenewResponse(index, grants)
 
-    def _tell_confirmed(self, call: RenewCall, grants: tuple[Grant, ...], received_ns: int) -> None:
+    def _trace_confirmed(self, request: RenewRequest, grants: tuple[Grant, ...], received_ns: int) -> None:
         """Trace a sample of the confirmation rounds, always including the first."""
         sample = lease_sample(self._trace.heartbeat_sample)
         self._confirmed_rounds += 1
         if sample < 1 or self._confirmed_rounds % sample != 1 % sample:
             return
-        given = [(r.node, r.number) for r, grant in zip(call.renewals, grants, strict=True) if not grant.code]
-        if given:
+        granted = [(r.node, r.number) for r, grant in zip(request.renewals, grants, strict=True) if not grant.code]
+        if granted:
             self._trace.emit(
                 "lease", do="confirm", node=self._node, number=0, deadline_ns=0, term=self._term,
-                nodes=given[:TOLD_MAX], lease_ms=self._rules.lease_ns // MS_NS,
+                nodes=granted[:TRACED_RENEWALS_MAX], lease_ms=self._rules.lease_ns // MS_NS,
                 waited_us=(self._now_ns() - received_ns) // 1000,
             )  # fmt: skip
 
-    def _reigning(self) -> LeaseTable:
+    def _active_table(self) -> LeaseTable:
         if self._table is None or self._term != self._current_term():
-            raise self._not_leading()
+            raise self._not_leader()
         return self._table
 
-    def _grant(self, table: LeaseTable, renewal: Renewal, noted: bool) -> Grant:
-        known = self._state.registration(renewal.node)
-        code = _standing(known, renewal)
-        confirmed = table.confirms(renewal.node, renewal.incarnation) if noted else None
-        if not code and (known is None or confirmed is None or confirmed.registration != known.registered_index):
+    def _grant(self, table: LeaseTable, renewal: Renewal, recorded: bool) -> Grant:
+        registration = self._state.registration(renewal.node)
+        code = _registration_error(registration, renewal)
+        confirmed = table.confirm(renewal.node, renewal.incarnation) if recorded else None
+        if not code and (
+            registration is None or confirmed is None or confirmed.registration != registration.registered_index
+        ):
             code = WITHHELD
         if code or confirmed is None:
-            self._note_refusal(renewal, code)
+            self._trace_rejection(renewal, code)
             return Grant(code, 0, 0)
-        self._refused.pop(renewal.node, None)
+        self._rejected.pop(renewal.node, None)
         return Grant(GRANTED, self._rules.lease_ns // MS_NS, confirmed.registration)
 
-    def _note_refusal(self, renewal: Renewal, code: str) -> None:
+    def _trace_rejection(self, renewal: Renewal, code: str) -> None:
         """Trace only the first of a node's consecutive rejections."""
-        if renewal.node not in self._refused:
-            self._refused[renewal.node] = renewal.number
+        if renewal.node not in self._rejected:
+            self._rejected[renewal.node] = renewal.number
             self._trace.emit("lease", do="refused", node=renewal.node, number=renewal.number, deadline_ns=0, why=code)
 
     # -- duplicate agents --------------------------------------------------------------------------
@@ -137,22 +139,22 @@ class LeaseKeeper(LeaseManager):
             NodeInUse: the registered agent may still be alive.
             NotLeader: this replica does not track the leases.
         """
-        known = self._state.registration(command.node)
-        if known is None or known.lost_index:
+        registration = self._state.registration(command.node)
+        if registration is None or registration.lost_index:
             return
-        conflict = in_use(self._state.books, self._state.index, known, command)
-        if conflict is None and command.boot_id == known.boot_id:
+        conflict = reject_if_in_use(self._state.store, self._state.index, registration, command)
+        if conflict is None and command.boot_id == registration.boot_id:
             return
-        table, now_ns = self._reigning(), self._now_ns()
-        if conflict is None and now_ns - table.last_seen_ns(known.node) >= self._rules.lease_ns // 2:
+        table, now_ns = self._active_table(), self._now_ns()
+        if conflict is None and now_ns - table.last_seen_ns(registration.node) >= self._rules.lease_ns // 2:
             return
-        earlier = self._recent_duplicate(known.node)
+        earlier = self._recent_duplicate(registration.node)
         first_ns = earlier.first_ns if earlier else now_ns
-        self._duplicates[known.node] = _Duplicate(known.incarnation, command.address, first_ns, now_ns)
+        self._duplicates[registration.node] = _Duplicate(registration.incarnation, command.address, first_ns, now_ns)
         if conflict is not None:
             raise NodeInUse(conflict.message, hint=conflict.hint)
         raise NodeInUse(
-            f"an agent with another boot ID holds the lease of node {known.node}",
+            f"an agent with another boot ID holds the lease of node {registration.node}",
             hint="after a reboot, wait a few seconds; give a cloned machine its own node ID and an empty directory",
         )
 
@@ -167,10 +169,10 @@ class LeaseKeeper(LeaseManager):
         ][:DUPLICATE_ALERTS_MAX]
 
     def _recent_duplicate(self, node: str) -> _Duplicate | None:
-        found, known = self._duplicates.get(node), self._state.registration(node)
-        if found is None or known is None or known.incarnation != found.holder:
+        duplicate, registration = self._duplicates.get(node), self._state.registration(node)
+        if duplicate is None or registration is None or registration.incarnation != duplicate.holder:
             return None
-        return found if self._now_ns() - found.last_ns < DUPLICATE_ALERT_NS else None
+        return duplicate if self._now_ns() - duplicate.last_ns < DUPLICATE_ALERT_NS else None
 
     # -- leader loop -------------------------------------------------------------------------------
 
@@ -181,72 +183,72 @@ class LeaseKeeper(LeaseManager):
             return
         now_ns = self._now_ns()
         for node in self._state.changed_nodes(self._seen_index):
-            self._take_in(table, node, now_ns)
+            self._sync_node(table, node, now_ns)
         self._seen_index = index
 
-    async def reign(self) -> None:
+    async def run(self) -> None:
         """Expire node leases until cancelled. All entries from earlier terms must be applied already."""
-        table = self._begin()
+        table = self._start_term()
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
-                    wake_ns = self._look(table, group)
+                    wake_ns = self._expire_due(table, group)
                     await self._woken.wait(max(0.001, (wake_ns - self._now_ns()) / 1e9))
         finally:
             self._table = None
             self.alert = ""
 
-    def _begin(self) -> LeaseTable:
+    def _start_term(self) -> LeaseTable:
         self._term = self._current_term()
         now_ns = self._now_ns()
-        table, self._flaps = LeaseTable(self._rules, now_ns), Flaps(now_ns)
-        self._unsettled, self._settling, self._refused, self._duplicates = {}, {}, {}, {}
+        table, self._flaps = LeaseTable(self._rules, now_ns), FlapDetector(now_ns)
+        self._unsettled, self._settling, self._rejected, self._duplicates = {}, {}, {}, {}
         self._seen_index = self._state.index
-        for node in sorted(self._state.books.nodes.slot_of):
-            known = self._state.registration(node)
-            if known is not None and not known.lost_index:
-                table.found(Registered(node, known.incarnation, known.registered_index))
-                if not known.settled:
+        for node in sorted(self._state.store.nodes.slot_of):
+            registration = self._state.registration(node)
+            if registration is not None and not registration.lost_index:
+                table.inherit(LeaseHolder(node, registration.incarnation, registration.registered_index))
+                if not registration.settled:
                     self._unsettled[node] = None
         self._table = table
         return table
 
-    def _take_in(self, table: LeaseTable, node: str, now_ns: int) -> None:
-        known = self._state.registration(node)
-        if known is None or known.lost_index:
-            table.gone(node)
+    def _sync_node(self, table: LeaseTable, node: str, now_ns: int) -> None:
+        registration = self._state.registration(node)
+        if registration is None or registration.lost_index:
+            table.remove(node)
             self._unsettled.pop(node, None)
             return
-        table.registered(Registered(node, known.incarnation, known.registered_index), now_ns)
-        if known.settled:
+        table.registered(LeaseHolder(node, registration.incarnation, registration.registered_index), now_ns)
+        if registration.settled:
             self._unsettled.pop(node, None)
         elif node not in self._unsettled:
             self._unsettled[node] = None
-            self._woken.ring()
+            self._woken.set()
 
-    def _look(self, table: LeaseTable, group: asyncio.TaskGroup) -> int:
+    def _expire_due(self, table: LeaseTable, group: asyncio.TaskGroup) -> int:
         """Declare overdue nodes lost and return when to check again, in nanoseconds."""
         now_ns = self._now_ns()
         if self._term != self._current_term():
             return now_ns + int(RETRY_S * 1e9)  # the leader loop is about to cancel this task
-        verdict = table.judge(now_ns, self._grace_ns)
-        self._note_storm(verdict.paused)
-        for part in _batches(verdict.lost):
-            for overdue in part:
-                table.propose(overdue, now_ns)
-            group.create_task(self._declare(table, part), name="loss")
-        if (self._untainting is None or self._untainting.done()) and (steady := self._steady(now_ns)):
-            self._untainting = group.create_task(self._untaint(steady), name="untaint")
+        expiry = table.check_expiry(now_ns, self._grace_ns)
+        self._report_pause(expiry.paused)
+        for batch in _batches(expiry.lost):
+            for overdue in batch:
+                table.begin_loss(overdue, now_ns)
+            group.create_task(self._declare_lost(table, batch), name="loss")
+        if (self._untainting is None or self._untainting.done()) and (recovered := self._recovered_nodes(now_ns)):
+            self._untainting = group.create_task(self._untaint(recovered), name="untaint")
         wakes = [now_ns + IDLE_NS, *self._settle(table, group, now_ns)]
-        if verdict.next_ns is not None:
-            wakes.append(verdict.next_ns)
+        if expiry.next_ns is not None:
+            wakes.append(expiry.next_ns)
         return min(wakes)
 
     def _grace_ns(self, node: str) -> int:
         grace_s = self._state.stop_grace_s(node)
         return 0 if grace_s is None else grace_s * 1000 * MS_NS
 
-    def _note_storm(self, paused: str) -> None:
+    def _report_pause(self, paused: str) -> None:
         if paused and not self.alert:
             self._log.warning("declaring nodes lost is paused", why=paused)
             self._trace.emit("lease", do="storm", node="", number=0, deadline_ns=0, why=paused)
@@ -254,40 +256,42 @@ class LeaseKeeper(LeaseManager):
 
     # -- proposing ---------------------------------------------------------------------------------
 
-    async def _declare(self, table: LeaseTable, part: tuple[Overdue, ...]) -> None:
+    async def _declare_lost(self, table: LeaseTable, batch: tuple[Overdue, ...]) -> None:
         """Propose that these nodes are lost until the outcome is known. Their renewals are rejected in the meantime."""
-        for overdue in part:
+        for overdue in batch:
             silent_ms = overdue.silent_ns // MS_NS
             self._log.warning("declaring a node lost", node=overdue.node, silent_ms=silent_ms)
             self._trace.emit(
                 "lease", do="lost", node=overdue.node, number=overdue.number, deadline_ns=0, silent_ms=silent_ms,
-                term=self._term, lease_ms=self._rules.lease_ns // MS_NS, delta_ms=self._rules.delta_ns // MS_NS,
+                term=self._term, lease_ms=self._rules.lease_ns // MS_NS, delta_ms=self._rules.fence_margin_ns // MS_NS,
                 drift_ppm=self._rules.drift_ppm, grace_ms=self._grace_ns(overdue.node) // MS_NS,
             )  # fmt: skip
         losses = tuple(
             Loss(overdue.node, overdue.incarnation, overdue.registration, overdue.silent_ns // MS_NS)
-            for overdue in part
+            for overdue in batch
         )
-        result = await self._decided(NodesLost(losses, self._node, self._wall_ms()))
+        result = await self._propose_until_applied(NodesLost(losses, self._node, self._wall_ms()))
         refused = {node for node, _ in result.refused} if isinstance(result, LossResult) else set()
-        for overdue in part:
+        for overdue in batch:
             if overdue.node in refused:
-                table.decided(overdue.node)
-        self._woken.ring()
+                table.cancel_loss(overdue.node)
+        self._woken.set()
         for node in result.lost if isinstance(result, LossResult) else ():
-            if self._flaps.lost(node, self._now_ns()):
+            if self._flaps.record_loss(node, self._now_ns()):
                 self._log.warning("a node is flapping", node=node)
-                await self._decided(SetNodeTaints(node, (FLAPPING,), (), self._wall_ms()))
+                await self._propose_until_applied(SetNodeTaints(node, (FLAPPING,), (), self._wall_ms()))
 
-    def _steady(self, now_ns: int) -> list[str]:
+    def _recovered_nodes(self, now_ns: int) -> list[str]:
         """Return the nodes that have the flapping taint but no longer flap."""
-        nodes = self._state.books.nodes
-        entries = (nodes.entries[slot] for slot in nodes.marks.taints.get(FLAPPING, ()))
-        return self._flaps.steady((entry.node for entry in entries if FLAPPING in entry.given_taints), now_ns)
+        nodes = self._state.store.nodes
+        entries = (nodes.entries[slot] for slot in nodes.label_index.taints.get(FLAPPING, ()))
+        return self._flaps.recovered((entry.node for entry in entries if FLAPPING in entry.given_taints), now_ns)
 
     async def _untaint(self, nodes: list[str]) -> None:
         for node in nodes:
-            await self._decided(SetNodeTaints(node, (), ((FLAPPING.key, FLAPPING.effect.value),), self._wall_ms()))
+            await self._propose_until_applied(
+                SetNodeTaints(node, (), ((FLAPPING.key, FLAPPING.effect.value),), self._wall_ms())
+            )
 
     def _settle(self, table: LeaseTable, group: asyncio.TaskGroup, now_ns: int) -> Iterator[int]:
         """Make nodes schedulable once their previous incarnation's lease has expired. Yields the pending expiry
@@ -299,24 +303,24 @@ class LeaseKeeper(LeaseManager):
                 yield due_ns
             elif node not in self._settling:
                 self._settling[node] = None
-                group.create_task(self._settled(node), name="settle")
+                group.create_task(self._propose_settled(node), name="settle")
 
-    async def _settled(self, node: str) -> None:
-        known = self._state.registration(node)
+    async def _propose_settled(self, node: str) -> None:
+        registration = self._state.registration(node)
         try:
-            if known is not None and not known.settled:
-                await self._decided(NodeSettled(node, known.registered_index, self._wall_ms()))
+            if registration is not None and not registration.settled:
+                await self._propose_until_applied(NodeSettled(node, registration.registered_index, self._wall_ms()))
         finally:
             self._settling.pop(node, None)
 
 
-def _standing(known: Registration | None, renewal: Renewal) -> str:
+def _registration_error(registration: Registration | None, renewal: Renewal) -> str:
     """Return the error code that requires the node to register again, or ""."""
-    if known is None:
+    if registration is None:
         return "no-such-node"
-    if known.lost_index:
+    if registration.lost_index:
         return "node-lost"
-    return "" if known.incarnation == renewal.incarnation else "stale-incarnation"
+    return "" if registration.incarnation == renewal.incarnation else "stale-incarnation"
 
 
 def _batches(overdue: tuple[Overdue, ...]) -> Iterator[tuple[Overdue, ...]]:

@@ -21,29 +21,29 @@ MS_NS: Final = 1_000_000
 STORM_WINDOW_NS: Final = 60_000 * MS_NS
 STORM_NODES: Final = 3
 STORM_PERCENT: Final = 20
-PAUSED_LOOK_NS: Final = 1_000 * MS_NS
+PAUSED_POLL_NS: Final = 1_000 * MS_NS
 """How often to check again while node loss detection is paused."""
 
 
-class Rules(Struct, frozen=True, kw_only=True):
+class LeaseTiming(Struct, frozen=True, kw_only=True):
     """Lease duration and safety margins, in nanoseconds and parts per million."""
 
     lease_ns: int
     reconnect_ns: int
     """How long nodes have to find a new leader after an election. They always get at least `lease_ns`."""
     drift_ppm: int
-    delta_ns: int
+    fence_margin_ns: int
 
-    def horizon_ns(self, lasting_ns: int, grace_ns: int) -> int:
+    def horizon_ns(self, duration_ns: int, grace_ns: int) -> int:
         """Return how long after a renewal a node's fenced workloads are certain to have exited.
 
         Clock drift applies to both the lease and the grace period, since the node measures both.
         """
-        counted = lasting_ns + grace_ns
-        return counted + -(-counted * self.drift_ppm // 1_000_000) + self.delta_ns
+        counted = duration_ns + grace_ns
+        return counted + -(-counted * self.drift_ppm // 1_000_000) + self.fence_margin_ns
 
 
-class Registered(Struct, frozen=True):
+class LeaseHolder(Struct, frozen=True):
     """A registered node or client session. `registration` is the log index of its latest registration."""
 
     node: str
@@ -62,7 +62,7 @@ class Overdue(Struct, frozen=True):
     silent_ns: int
 
 
-class Verdict(Struct, frozen=True):
+class ExpiryCheck(Struct, frozen=True):
     """The result of an expiry check.
 
     Attributes:
@@ -79,10 +79,10 @@ class Verdict(Struct, frozen=True):
 class _Entry(Struct, eq=False):
     """One node's registration and the time it was last seen."""
 
-    known: Registered
+    holder: LeaseHolder
     seen_ns: int
-    lasting_ns: int
-    former_ns: int
+    duration_ns: int
+    previous_seen_ns: int
     """When the previous incarnation was last seen."""
     number: int = 0
 
@@ -98,7 +98,7 @@ class LeaseTable:
         pauses: Whether to pause loss detection while too many nodes are silent at once (a "storm").
     """
 
-    def __init__(self, rules: Rules, elected_ns: int, *, pauses: bool = True) -> None:
+    def __init__(self, rules: LeaseTiming, elected_ns: int, *, pauses: bool = True) -> None:
         self.rules = rules
         self._pauses = pauses
         self._elected_ns = elected_ns
@@ -113,28 +113,28 @@ class LeaseTable:
 
     # -- registrations -----------------------------------------------------------------------------
 
-    def found(self, known: Registered) -> None:
+    def inherit(self, holder: LeaseHolder) -> None:
         """Add a node that was registered before this term. Its lease counts from the election."""
-        lasting_ns = max(self.rules.lease_ns, self.rules.reconnect_ns)
-        self._entries[known.node] = _Entry(known, self._elected_ns, lasting_ns, self._elected_ns)
+        duration_ns = max(self.rules.lease_ns, self.rules.reconnect_ns)
+        self._entries[holder.node] = _Entry(holder, self._elected_ns, duration_ns, self._elected_ns)
 
-    def registered(self, known: Registered, now_ns: int) -> None:
+    def registered(self, holder: LeaseHolder, now_ns: int) -> None:
         """Record a committed registration. A changed one restarts the lease.
 
         It also ends any loss proposal for an earlier registration, which was either applied before or will be rejected.
         """
-        if self._proposed.get(known.node, known.registration) != known.registration:
-            self._proposed.pop(known.node)
-        entry = self._entries.get(known.node)
+        if self._proposed.get(holder.node, holder.registration) != holder.registration:
+            self._proposed.pop(holder.node)
+        entry = self._entries.get(holder.node)
         if entry is None:
-            self._entries[known.node] = _Entry(known, now_ns, self.rules.lease_ns, self._elected_ns)
-        elif entry.known != known:
-            if entry.known.incarnation != known.incarnation:
-                entry.former_ns, entry.number = entry.seen_ns, 0
-            entry.known = known
-            self._seen(entry, now_ns)
+            self._entries[holder.node] = _Entry(holder, now_ns, self.rules.lease_ns, self._elected_ns)
+        elif entry.holder != holder:
+            if entry.holder.incarnation != holder.incarnation:
+                entry.previous_seen_ns, entry.number = entry.seen_ns, 0
+            entry.holder = holder
+            self._touch(entry, now_ns)
 
-    def gone(self, node: str) -> None:
+    def remove(self, node: str) -> None:
         """Remove a lost or deregistered node. It has no lease until it registers again."""
         self._entries.pop(node, None)
         self._proposed.pop(node, None)
@@ -147,31 +147,31 @@ class LeaseTable:
         Only the registered incarnation can renew, and not while its loss is being proposed.
         """
         entry = self._entries.get(node)
-        if entry is None or entry.known.incarnation != incarnation or node in self._proposed:
+        if entry is None or entry.holder.incarnation != incarnation or node in self._proposed:
             return False
         entry.number = max(entry.number, number)
-        self._seen(entry, now_ns)
+        self._touch(entry, now_ns)
         return True
 
-    def confirms(self, node: str, incarnation: str) -> Registered | None:
+    def confirm(self, node: str, incarnation: str) -> LeaseHolder | None:
         """Return the registration for which a recorded renewal is confirmed after its quorum round, or None.
 
         Confirmations are withheld while the node's loss is being proposed.
         """
         entry = self._entries.get(node)
-        if entry is None or entry.known.incarnation != incarnation or node in self._proposed:
+        if entry is None or entry.holder.incarnation != incarnation or node in self._proposed:
             return None
-        return entry.known
+        return entry.holder
 
     def last_seen_ns(self, node: str) -> int:
         """When the node last renewed or registered; the time of the election if it has done neither since."""
         entry = self._entries.get(node)
         return self._elected_ns if entry is None else entry.seen_ns
 
-    def _seen(self, entry: _Entry, now_ns: int) -> None:
+    def _touch(self, entry: _Entry, now_ns: int) -> None:
         entry.seen_ns = max(entry.seen_ns, now_ns)
-        entry.lasting_ns = self.rules.lease_ns
-        self._entries.move_to_end(entry.known.node)
+        entry.duration_ns = self.rules.lease_ns
+        self._entries.move_to_end(entry.holder.node)
 
     # -- losses ------------------------------------------------------------------------------------
 
@@ -179,17 +179,17 @@ class LeaseTable:
         """Return when `node` may be declared lost, given its longest grace period. The node must be in the table."""
         entry = self._entries[node]
         # After an election, `duration_ns` covers any lease that the former leader granted.
-        return entry.seen_ns + self.rules.horizon_ns(entry.lasting_ns, grace_ns)
+        return entry.seen_ns + self.rules.horizon_ns(entry.duration_ns, grace_ns)
 
     def settled_at_ns(self, node: str, grace_ns: int) -> int:
         """Return when the lease of the node's previous incarnation is certain to have expired."""
-        former_ns = self._entries[node].former_ns
-        lasting_ns = self.rules.lease_ns
-        if former_ns == self._elected_ns:
-            lasting_ns = max(lasting_ns, self.rules.reconnect_ns)
-        return former_ns + self.rules.horizon_ns(lasting_ns, grace_ns)
+        previous_seen_ns = self._entries[node].previous_seen_ns
+        duration_ns = self.rules.lease_ns
+        if previous_seen_ns == self._elected_ns:
+            duration_ns = max(duration_ns, self.rules.reconnect_ns)
+        return previous_seen_ns + self.rules.horizon_ns(duration_ns, grace_ns)
 
-    def judge(self, now_ns: int, grace_ns: Callable[[str], int]) -> Verdict:
+    def check_expiry(self, now_ns: int, grace_ns: Callable[[str], int]) -> ExpiryCheck:
         """Find the nodes that are overdue at `now_ns`. `grace_ns` returns a node's longest grace period."""
         due: list[Overdue] = []
         silent = 0
@@ -206,26 +206,26 @@ class LeaseTable:
             if at_ns > now_ns - STORM_WINDOW_NS:
                 silent += 1
             if at_ns <= now_ns:
-                due.append(Overdue(node, entry.known.incarnation, entry.known.registration, entry.number, silent_ns))
+                due.append(Overdue(node, entry.holder.incarnation, entry.holder.registration, entry.number, silent_ns))
             else:
                 next_ns = at_ns if next_ns is None else min(next_ns, at_ns)
-        paused = self._storm(silent, now_ns) if self._pauses else ""
+        paused = self._pause_reason(silent, now_ns) if self._pauses else ""
         if due and paused:
-            return Verdict((), paused, now_ns + PAUSED_LOOK_NS)
-        return Verdict(tuple(due), "", next_ns)
+            return ExpiryCheck((), paused, now_ns + PAUSED_POLL_NS)
+        return ExpiryCheck(tuple(due), "", next_ns)
 
-    def propose(self, overdue: Overdue, now_ns: int) -> None:
+    def begin_loss(self, overdue: Overdue, now_ns: int) -> None:
         """Mark a node's loss as proposed. Its renewals are rejected from now on."""
         self._proposed[overdue.node] = overdue.registration
         self._declared.pop(overdue.node, None)
         self._declared[overdue.node] = now_ns
 
-    def decided(self, node: str) -> None:
+    def cancel_loss(self, node: str) -> None:
         """Clear a rejected loss proposal, so that the node can renew again."""
         self._proposed.pop(node, None)
         self._declared.pop(node, None)
 
-    def _storm(self, silent: int, now_ns: int) -> str:
+    def _pause_reason(self, silent: int, now_ns: int) -> str:
         """Return why loss detection must pause, or "". When many nodes go silent at once, the network is the likely
         cause.
         """

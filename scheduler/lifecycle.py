@@ -19,50 +19,50 @@ CRASH_LOOP_EXITS: Final = 3
 """This many short-lived attempts in a row are a crash loop."""
 
 
-class Happening(StrEnum):
+class AttemptEvent(StrEnum):
     """An event that changes an attempt's state."""
 
     STARTED = "started"
     STOP_ORDERED = "stop-ordered"
     SUCCEEDED = "succeeded"
-    BROKE = "broke"
+    FAILED = "broke"
     WAS_STOPPED = "was-stopped"
     VANISHED = "vanished"
     NODE_LOST = "node-lost"
 
 
 _S = AllocationState
-_H = Happening
+_E = AttemptEvent
 
-TRANSITIONS: Final[dict[tuple[AllocationState, Happening], AllocationState]] = {
-    (_S.PLACED, _H.STARTED): _S.RUNNING,
-    (_S.PLACED, _H.STOP_ORDERED): _S.STOPPING,
-    (_S.PLACED, _H.SUCCEEDED): _S.COMPLETE,
-    (_S.PLACED, _H.BROKE): _S.FAILED,
-    (_S.PLACED, _H.WAS_STOPPED): _S.STOPPED,
-    (_S.PLACED, _H.VANISHED): _S.LOST,
-    (_S.RUNNING, _H.STARTED): _S.RUNNING,
-    (_S.RUNNING, _H.STOP_ORDERED): _S.STOPPING,
-    (_S.RUNNING, _H.SUCCEEDED): _S.COMPLETE,
-    (_S.RUNNING, _H.BROKE): _S.FAILED,
-    (_S.RUNNING, _H.WAS_STOPPED): _S.STOPPED,
-    (_S.RUNNING, _H.VANISHED): _S.LOST,
-    (_S.STOPPING, _H.STARTED): _S.STOPPING,
-    (_S.STOPPING, _H.STOP_ORDERED): _S.STOPPING,
-    (_S.STOPPING, _H.SUCCEEDED): _S.STOPPED,
-    (_S.STOPPING, _H.BROKE): _S.STOPPED,
-    (_S.STOPPING, _H.WAS_STOPPED): _S.STOPPED,
-    (_S.STOPPING, _H.VANISHED): _S.LOST,
-    (_S.PLACED, _H.NODE_LOST): _S.UNKNOWN,
-    (_S.RUNNING, _H.NODE_LOST): _S.UNKNOWN,
-    (_S.STOPPING, _H.NODE_LOST): _S.UNKNOWN,
-    (_S.UNKNOWN, _H.STARTED): _S.RUNNING,
-    (_S.UNKNOWN, _H.STOP_ORDERED): _S.UNKNOWN,
-    (_S.UNKNOWN, _H.SUCCEEDED): _S.COMPLETE,
-    (_S.UNKNOWN, _H.BROKE): _S.FAILED,
-    (_S.UNKNOWN, _H.WAS_STOPPED): _S.STOPPED,
-    (_S.UNKNOWN, _H.VANISHED): _S.LOST,
-    (_S.UNKNOWN, _H.NODE_LOST): _S.UNKNOWN,
+TRANSITIONS: Final[dict[tuple[AllocationState, AttemptEvent], AllocationState]] = {
+    (_S.PLACED, _E.STARTED): _S.RUNNING,
+    (_S.PLACED, _E.STOP_ORDERED): _S.STOPPING,
+    (_S.PLACED, _E.SUCCEEDED): _S.COMPLETE,
+    (_S.PLACED, _E.FAILED): _S.FAILED,
+    (_S.PLACED, _E.WAS_STOPPED): _S.STOPPED,
+    (_S.PLACED, _E.VANISHED): _S.LOST,
+    (_S.RUNNING, _E.STARTED): _S.RUNNING,
+    (_S.RUNNING, _E.STOP_ORDERED): _S.STOPPING,
+    (_S.RUNNING, _E.SUCCEEDED): _S.COMPLETE,
+    (_S.RUNNING, _E.FAILED): _S.FAILED,
+    (_S.RUNNING, _E.WAS_STOPPED): _S.STOPPED,
+    (_S.RUNNING, _E.VANISHED): _S.LOST,
+    (_S.STOPPING, _E.STARTED): _S.STOPPING,
+    (_S.STOPPING, _E.STOP_ORDERED): _S.STOPPING,
+    (_S.STOPPING, _E.SUCCEEDED): _S.STOPPED,
+    (_S.STOPPING, _E.FAILED): _S.STOPPED,
+    (_S.STOPPING, _E.WAS_STOPPED): _S.STOPPED,
+    (_S.STOPPING, _E.VANISHED): _S.LOST,
+    (_S.PLACED, _E.NODE_LOST): _S.UNKNOWN,
+    (_S.RUNNING, _E.NODE_LOST): _S.UNKNOWN,
+    (_S.STOPPING, _E.NODE_LOST): _S.UNKNOWN,
+    (_S.UNKNOWN, _E.STARTED): _S.RUNNING,
+    (_S.UNKNOWN, _E.STOP_ORDERED): _S.UNKNOWN,
+    (_S.UNKNOWN, _E.SUCCEEDED): _S.COMPLETE,
+    (_S.UNKNOWN, _E.FAILED): _S.FAILED,
+    (_S.UNKNOWN, _E.WAS_STOPPED): _S.STOPPED,
+    (_S.UNKNOWN, _E.VANISHED): _S.LOST,
+    (_S.UNKNOWN, _E.NODE_LOST): _S.UNKNOWN,
 }
 """All legal transitions. The four terminal states have none."""
 
@@ -75,23 +75,23 @@ LIVE: Final = (*HOLDING, _S.UNKNOWN)
 ENDED: Final = (_S.COMPLETE, _S.FAILED, _S.STOPPED, _S.LOST)
 
 
-def next_state(state: AllocationState, happening: Happening) -> AllocationState | None:
+def next_state(state: AllocationState, event: AttemptEvent) -> AllocationState | None:
     """Return the state after `event`, or None if the transition is illegal."""
-    return TRANSITIONS.get((state, happening))
+    return TRANSITIONS.get((state, event))
 
 
-def happening_of(end: Exit) -> Happening:
+def exit_event(end: Exit) -> AttemptEvent:
     """Classify a workload's exit. Only a known exit code of 0 is a success."""
     if end.reason == ExitReason.LOST:
-        return Happening.VANISHED
+        return AttemptEvent.VANISHED
     if end.reason in (ExitReason.STOPPED, ExitReason.LEASE):
-        return Happening.WAS_STOPPED
+        return AttemptEvent.WAS_STOPPED
     if end.reason == ExitReason.EXITED and end.status_known and end.code == 0:
-        return Happening.SUCCEEDED
-    return Happening.BROKE
+        return AttemptEvent.SUCCEEDED
+    return AttemptEvent.FAILED
 
 
-def starts_again(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:
+def should_restart(policy: RestartPolicy, ended: AllocationState, failures: int, backoff_limit: int) -> bool:
     """Return whether an allocation gets another attempt.
 
     An attempt that was lost, or stopped by its node, is not the workload's fault. It does not count as a failure, and
@@ -151,7 +151,7 @@ def job_state(
     unknown: int = 0,
     exit_streak: int = 0,
     batch: bool = False,
-    timed: bool = False,
+    periodic: bool = False,
 ) -> JobState:
     """Derive a job's state. Allocations are counted by their newest attempt.
 
@@ -170,7 +170,7 @@ def job_state(
     """
     if stopped:
         return JobState.STOPPING if live else JobState.STOPPED
-    if timed and not live and not waiting:
+    if periodic and not live and not waiting:
         return JobState.SCHEDULED
     if replicas == 0:
         return JobState.STOPPING if live else JobState.COMPLETE if batch else JobState.RUNNING

@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable, Sequence
 from cluster.log import Logger
 from raft.messages import COMMAND, Entry
 from raft.protocols import Observer
-from scheduler.changelog import Changelog
+from scheduler.changelog import EventBroker
 from scheduler.errors import CommandTooNew
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.results import Result
 from scheduler.state.snapshot import FrozenState
 
 
-class Machine:
+class RaftStateMachine:
     """The state machine that Raft drives. Implements `raft.protocols.StateMachine`.
 
     Attributes:
@@ -28,9 +28,9 @@ class Machine:
         on_applied: Listeners, called once per batch with the last applied index.
     """
 
-    def __init__(self, state: State, *, observer: Observer, changelog: Changelog, log: Logger) -> None:
+    def __init__(self, state: FSM, *, observer: Observer, event_broker: EventBroker, log: Logger) -> None:
         self.state = state
-        self.changelog = changelog
+        self.event_broker = event_broker
         self.on_applied: list[Callable[[int], None]] = []
         self._observer = observer
         self._log = log
@@ -43,7 +43,7 @@ class Machine:
             Exception: Applying failed. The state must not be used any more.
         """
         results = [self._apply_one(entry) for entry in entries]
-        self.changelog.wake()
+        self.event_broker.wake()
         for listener in self.on_applied:
             listener(self.state.index)
         return results
@@ -62,26 +62,26 @@ class Machine:
             SnapshotTooNew: A newer version wrote the snapshot.
         """
         self.state.restore(index, term, chunks)
-        self.changelog.skip(max(index, self.changelog.last_index))
-        self.changelog.wake()
+        self.event_broker.skip(max(index, self.event_broker.last_index))
+        self.event_broker.wake()
         for listener in self.on_applied:
             listener(index)
 
     def _apply_one(self, entry: Entry) -> Result | None:
-        told = entry.index <= self.changelog.last_index  # by a state that has since been replaced
+        published = entry.index <= self.event_broker.last_index  # by a state that has since been replaced
         if entry.kind != COMMAND:
             self.state.advance(entry.index, entry.term)
-            if not told:
-                self.changelog.add(entry.index, ())
+            if not published:
+                self.event_broker.add(entry.index, ())
             return None
-        result = self._applied(entry)
-        if not told:
+        result = self._apply_command(entry)
+        if not published:
             for kind, fields in (*result.changes, *result.traced):
                 self._observer.emit(kind, **fields)
-            self.changelog.add(entry.index, result.changes)
+            self.event_broker.add(entry.index, result.changes)
         return result
 
-    def _applied(self, entry: Entry) -> Result:
+    def _apply_command(self, entry: Entry) -> Result:
         try:
             return self.state.apply(entry.index, entry.term, entry.data)
         except CommandTooNew as error:

@@ -9,20 +9,20 @@ from prometheus_client.core import Metric
 
 from cluster.metrics import Metrics, family
 from raft.driver import Driver
-from raft.status import Standing
+from raft.status import ConsistencyStatus
 from scheduler.dimensions import GPU
-from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.gpus import WHOLE, by_node
+from scheduler.engine.fragmentation import FragmentationModel
+from scheduler.engine.gpus import WHOLE, sum_devices
 from scheduler.engine.utilisation import fragmented, utilisation
-from scheduler.placing import Placing
+from scheduler.placing import SchedulingService
 from scheduler.proposals import Proposals
-from scheduler.reserver import Reserver
-from scheduler.sessions import Sessions
-from scheduler.state import State
-from scheduler.state.books import Books
-from scheduler.tally import Tally
+from scheduler.reserver import ReservationController
+from scheduler.sessions import SessionRegistry
+from scheduler.state import FSM
+from scheduler.state.books import StateStore
+from scheduler.tally import PlanStats
 
-_PARTS: Final = {"cpu": 1000, GPU: WHOLE}
+_DIVISORS: Final = {"cpu": 1000, GPU: WHOLE}
 """Divisors for resources that are tracked in thousandths but exported in whole units."""
 
 
@@ -31,11 +31,11 @@ def add_metrics(
     *,
     node: str,
     driver: Driver,
-    state: State,
-    sessions: Sessions,
+    state: FSM,
+    sessions: SessionRegistry,
     proposals: Proposals,
-    placing: Placing,
-    reserver: Reserver,
+    scheduling: SchedulingService,
+    reservations: ReservationController,
     wall_ms: Callable[[], int],
 ) -> None:
     """Register a replica's metrics. Their values are read from the given components at each scrape."""
@@ -52,63 +52,77 @@ def add_metrics(
     read(
         "state_standing",
         "Result of the state consistency check (1 for the current status)",
-        lambda: [((each.value,), float(driver.standing is each)) for each in Standing],
+        lambda: [((each.value,), float(driver.consistency is each)) for each in ConsistencyStatus],
         labels=("standing",),
     )
     read("disk_full", "1 while the disk is full", lambda: [((), float(driver.status().disk_full))])
     read("sessions", "Agent sessions on this replica", lambda: [((), float(len(sessions.usage())))])
-    read("client_sessions", "Client sessions open", lambda: [((), float(len(state.books.clients)))])
-    read("locks_held", "Locks held", lambda: [((), float(len(state.books.locks.named)))])
-    read("ring_epoch", "Epoch of the shard owners", lambda: [((), float(state.books.shards.epoch))])
+    read("client_sessions", "Client sessions open", lambda: [((), float(len(state.store.clients)))])
+    read("locks_held", "Locks held", lambda: [((), float(len(state.store.locks.named)))])
+    read("ring_epoch", "Epoch of the shard owners", lambda: [((), float(state.store.shards.epoch))])
     read("proposals_waiting", "Pending proposals on this replica", lambda: [((), float(proposals.waiting))])
-    read("placements_in_flight", "Placements proposed, not decided", lambda: [((), float(placing.in_flight))])
+    read("placements_in_flight", "Placements proposed, not decided", lambda: [((), float(scheduling.in_flight))])
     read("elections_won", "Elections won", lambda: [((), float(driver.counters.elections))], counts=True)
     read("lease_reads", "Reads answered by lease", lambda: [((), float(driver.counters.lease_reads))], counts=True)
     read("entries_applied", "Entries applied", lambda: [((), float(driver.counters.applied))], counts=True)
-    read("migrations", "Allocations moved for GPU requests", lambda: [((), float(reserver.moves))], counts=True)
-    metrics.read_many(lambda: of_placing(placing.tally, wall_ms() / 1000))
-    metrics.read_many(lambda: of_cluster(state.books))
+    read("migrations", "Allocations moved for GPU requests", lambda: [((), float(reservations.moves))], counts=True)
+    metrics.read_many(lambda: plan_metrics(scheduling.stats, wall_ms() / 1000))
+    metrics.read_many(lambda: cluster_metrics(state.store))
 
 
-def of_placing(tally: Tally, now_s: float) -> Iterator[Metric]:
+def plan_metrics(stats: PlanStats, now_s: float) -> Iterator[Metric]:
     """Yield the metrics of this replica's own plans. `now_s` is in Unix seconds."""
-    for name, words, label, counts in (
-        ("placements", "Placements proposed here", "outcome", tally.outcomes),
-        ("placement_refusals", "Placements proposed here and rejected at apply", "code", tally.refusals),
+    for name, description, label, counts in (
+        ("placements", "Placements proposed here", "outcome", stats.outcomes),
+        ("placement_refusals", "Placements proposed here and rejected at apply", "code", stats.rejections),
     ):
-        yield family(name, words, [((key,), count) for key, count in counts.items()], labels=(label,), counts=True)
-    yield family("preemption_victims", "Attempts stopped by preemption", [((), tally.victims)], counts=True)
-    yield from tally.latency.families("placement_latency", "From submission to first committed placement", now_s)
-    yield from tally.plans.families("plan_commit", "From proposing a plan until it is applied here", now_s)
+        yield family(
+            name, description, [((key,), count) for key, count in counts.items()], labels=(label,), counts=True
+        )
+    yield family("preemption_victims", "Attempts stopped by preemption", [((), stats.victims)], counts=True)
+    yield from stats.latency.families("placement_latency", "From submission to first committed placement", now_s)
+    yield from stats.plans.families("plan_commit", "From proposing a plan until it is applied here", now_s)
 
 
-def of_cluster(books: Books) -> Iterator[Metric]:
+def cluster_metrics(store: StateStore) -> Iterator[Metric]:
     """Yield the queue and utilisation metrics, which are the same on every replica."""
-    nodes, count = books.nodes, len(books.nodes)
+    nodes, count = store.nodes, len(store.nodes)
     ready = nodes.table.columns["ready"].dense(count).astype(bool)
-    yield family("jobs_waiting", "Jobs with pending allocations", [((), len(books.jobs.waiting))])
+    yield family("jobs_waiting", "Jobs with pending allocations", [((), len(store.jobs.pending))])
     yield family("nodes", "Nodes registered", [((), len(nodes.slot_of))])
     yield family("nodes_ready", "Schedulable nodes", [((), int(ready.sum()))])
-    found = {
-        resource: utilisation(offered.dense(count) * ready, booked.dense(count))
-        for resource, offered, booked in zip(nodes.room.resources, nodes.sizes, nodes.taken, strict=True)
+    by_resource = {
+        resource: utilisation(offered.dense(count) * ready, allocated.dense(count))
+        for resource, offered, allocated in zip(
+            nodes.capacities.resources, nodes.allocatable, nodes.allocated, strict=True
+        )
     }
-    whole, free = nodes.gpus.whole(count), nodes.gpus.free(count)
+    whole, free = nodes.gpus.total(count), nodes.gpus.free(count)
     if whole is not None and free is not None:
-        found[GPU] = utilisation(by_node(whole) * ready, by_node(whole - free))
-        usual = UsualWork(books.jobs.usual.kinds(), free.shape[1])
-        cpu_free = nodes.sizes[0].dense(count) - nodes.taken[0].dense(count)
+        by_resource[GPU] = utilisation(sum_devices(whole) * ready, sum_devices(whole - free))
+        usual = FragmentationModel(store.jobs.gpu_demand.sizes(), free.shape[1])
+        cpu_free = nodes.allocatable[0].dense(count) - nodes.allocated[0].dense(count)
         unusable = fragmented(usual, cpu_free[ready], free[ready]) / WHOLE
         yield family("gpus_fragmented", "Idle GPUs that the typical workload cannot use", [((), unusable)])
-    rows = [((resource,), each, _PARTS.get(resource, 1)) for resource, each in found.items() if each is not None]
-    for name, words, samples in (
-        ("offered", "Allocatable capacity of ready nodes", [(key, each.offered / parts) for key, each, parts in rows]),
-        ("booked", "Allocated capacity of ready nodes", [(key, each.booked / parts) for key, each, parts in rows]),
-        ("free_max", "Most free capacity on one node", [(key, each.free_max / parts) for key, each, parts in rows]),
+    rows = [
+        ((resource,), each, _DIVISORS.get(resource, 1)) for resource, each in by_resource.items() if each is not None
+    ]
+    for name, description, samples in (
+        (
+            "offered",
+            "Allocatable capacity of ready nodes",
+            [(key, each.offered / divisor) for key, each, divisor in rows],
+        ),
+        (
+            "booked",
+            "Allocated capacity of ready nodes",
+            [(key, each.allocated / divisor) for key, each, divisor in rows],
+        ),
+        ("free_max", "Most free capacity on one node", [(key, each.free_max / divisor) for key, each, divisor in rows]),
         (
             "imbalance",
             "Standard deviation of the allocated fraction of ready nodes",
             [(key, each.imbalance) for key, each, _ in rows],
         ),
     ):
-        yield family(f"resource_{name}", words, samples, labels=("resource",))
+        yield family(f"resource_{name}", description, samples, labels=("resource",))

@@ -15,16 +15,16 @@ from raft.driver import Driver
 from raft.errors import MembershipRefused, NoSuccessor, NotLeader, SkerryError
 from raft.messages import Configuration, ReplicaId
 from scheduler import forwarding
-from scheduler.forwarding import Answer
-from scheduler.proposals import Proposals, decoded, seconds
+from scheduler.forwarding import LeaderResponse
+from scheduler.proposals import Proposals, decode_rpc, timeout_seconds
 
 MEMBERS = "members"
-LOOK_S = 1.0
+LIST_S = 1.0
 """How long a listing waits for the leader before falling back to this replica's own view."""
 CHANGE_S = 6.0
 
 
-class Look(Struct, frozen=True, array_like=True, tag="ls"):
+class ListMembers(Struct, frozen=True, array_like=True, tag="ls"):
     """List the members."""
 
 
@@ -54,13 +54,13 @@ class Transfer(Struct, frozen=True, array_like=True, tag="transfer"):
     id: str
 
 
-Wish = Look | Add | Remove | Promote | Transfer
+Operation = ListMembers | Add | Remove | Promote | Transfer
 
 
-class MembersCall(Struct, frozen=True, array_like=True):
+class MembersRequest(Struct, frozen=True, array_like=True):
     """A membership operation for the leader, with a timeout and the term that the sender knows."""
 
-    wish: Wish
+    operation: Operation
     timeout_ms: int
     term: int = 0
 
@@ -97,7 +97,7 @@ class Membership(Struct, frozen=True):
     members: tuple[Member, ...]
 
 
-_call_decoder = msgspec.msgpack.Decoder(MembersCall)
+_request_decoder = msgspec.msgpack.Decoder(MembersRequest)
 _membership_decoder = msgspec.msgpack.Decoder(Membership)
 
 
@@ -113,29 +113,35 @@ class Members:
     """
 
     def __init__(
-        self, *, node: str, driver: Driver, door: Proposals, address: Callable[[str], str], now_ns: Callable[[], int]
+        self,
+        *,
+        node: str,
+        driver: Driver,
+        proposer: Proposals,
+        address: Callable[[str], str],
+        now_ns: Callable[[], int],
     ) -> None:
         self._node = node
         self._driver = driver
-        self._door = door
+        self._proposer = proposer
         self._address = address
         self._now_ns = now_ns
 
     async def show(self) -> Membership:
         """List the members. Falls back to the local view if no leader responds."""
         try:
-            answer = await self._ask(Look(), LOOK_S)
+            response = await self._run_on_leader(ListMembers(), LIST_S)
         except SkerryError:
-            return self._seen()
-        return _membership_decoder.decode(answer.result)
+            return self._local_view()
+        return _membership_decoder.decode(response.result)
 
-    async def change(self, wish: Add | Remove | Promote) -> int:
+    async def change(self, operation: Add | Remove | Promote) -> int:
         """Add, remove or promote a member, and return the log index of the change.
 
         Raises:
             SkerryError: The change is not allowed, or failed like any other write.
         """
-        return (await self._ask(wish, CHANGE_S)).index
+        return (await self._run_on_leader(operation, CHANGE_S)).index
 
     async def transfer(self, to: str) -> str:
         """Transfer leadership and return the new leader.
@@ -147,66 +153,66 @@ class Members:
         if leader is None:
             raise NotLeader("cannot transfer leadership: there is no leader", hint="see `skerry status`", leader=None)
         if leader == self._node:
-            return await self._hand_over(to)
-        body = forwarding.encode_call(MembersCall(Transfer(to), int(CHANGE_S * 1000), self._door.term))
-        return (await self._door.ask(leader, MEMBERS, body, CHANGE_S)).result.decode()
+            return await self._transfer_leadership(to)
+        body = forwarding.encode_request(MembersRequest(Transfer(to), int(CHANGE_S * 1000), self._proposer.term))
+        return (await self._proposer.call_leader(leader, MEMBERS, body, CHANGE_S)).result.decode()
 
     async def serve(self, body: bytes) -> bytes:
         """Handle the ``members`` RPC."""
         try:
-            call = decoded(_call_decoder.decode, body)
-            self._door.check_term(call.term)
-            answer = await self._do(call.wish, seconds(call.timeout_ms))
+            request = decode_rpc(_request_decoder.decode, body)
+            self._proposer.check_term(request.term)
+            response = await self._run_locally(request.operation, timeout_seconds(request.timeout_ms))
         except SkerryError as error:
-            answer = forwarding.refusal(error)
-        return forwarding.encode_answer(answer)
+            response = forwarding.error_response(error)
+        return forwarding.encode_response(response)
 
     # --- internals ----------------------------------------------------------------------------
 
-    async def _ask(self, wish: Wish, timeout_s: float) -> Answer:
+    async def _run_on_leader(self, operation: Operation, timeout_s: float) -> LeaderResponse:
         """Run `operation` on the leader."""
         in_doubt = False
 
-        async def attempt(leader: str, left_s: float) -> Answer:
+        async def attempt(leader: str, left_s: float) -> LeaderResponse:
             nonlocal in_doubt
             before, in_doubt = in_doubt, True
             try:
                 if leader == self._node:
-                    return await self._do(wish, left_s)
-                body = forwarding.encode_call(MembersCall(wish, int(left_s * 1000), self._door.term))
-                return await self._door.ask(leader, MEMBERS, body, left_s)
+                    return await self._run_locally(operation, left_s)
+                body = forwarding.encode_request(MembersRequest(operation, int(left_s * 1000), self._proposer.term))
+                return await self._proposer.call_leader(leader, MEMBERS, body, left_s)
             except SkerryError as error:
-                if before and isinstance(wish, Remove) and error.code == "no-such-member":
-                    return Answer(0, 0, b"", None)  # an earlier attempt with an unknown outcome removed it
+                if before and isinstance(operation, Remove) and error.code == "no-such-member":
+                    return LeaderResponse(0, 0, b"", None)  # an earlier attempt with an unknown outcome removed it
                 in_doubt = before or error.outcome == "unknown"
                 raise
 
-        return await self._door.through_leader(attempt, timeout_s, writes=not isinstance(wish, Look))
+        return await self._proposer.through_leader(attempt, timeout_s, writes=not isinstance(operation, ListMembers))
 
-    async def _do(self, wish: Wish, timeout_s: float) -> Answer:
+    async def _run_locally(self, operation: Operation, timeout_s: float) -> LeaderResponse:
         """Run `operation` locally. Raises NotLeader on a follower."""
         if self._driver.leader != self._node:
             raise NotLeader(f"{self._node} is not the leader", hint="retry shortly", leader=self._driver.leader)
-        match wish:
-            case Look():
-                return Answer(0, 0, msgspec.msgpack.encode(self._seen()), None)
+        match operation:
+            case ListMembers():
+                return LeaderResponse(0, 0, msgspec.msgpack.encode(self._local_view()), None)
             case Transfer():
-                return Answer(0, 0, (await self._hand_over(wish.id)).encode(), None)
+                return LeaderResponse(0, 0, (await self._transfer_leadership(operation.id)).encode(), None)
             case Remove():
-                await self._make_way(wish.id)
-        return Answer(await self._driver.change_members(_change(wish), timeout_s=timeout_s), 0, b"", None)
+                await self._step_down_if_leaving(operation.id)
+        return LeaderResponse(await self._driver.change_members(_change(operation), timeout_s=timeout_s), 0, b"", None)
 
-    async def _make_way(self, leaving: str) -> None:
+    async def _step_down_if_leaving(self, leaving: str) -> None:
         """Transfer leadership before the leader is removed, to avoid an election. The new leader then removes it."""
         if leaving != self._node:
             return
         try:
-            leader = await self._driver.hand_over()
+            leader = await self._driver.transfer_leadership()
         except NoSuccessor:
             return  # it then removes itself, or Raft rejects the change
         raise NotLeader(f"{self._node} transfers leadership before it is removed", hint="retry shortly", leader=leader)
 
-    async def _hand_over(self, to: str) -> str:
+    async def _transfer_leadership(self, to: str) -> str:
         configuration = self._driver.core.configuration
         assert configuration is not None, "a leader has a configuration"
         if to == self._node:
@@ -221,21 +227,21 @@ class Members:
                 f"{self._node} is the only voter",
                 hint="add another replica first: skerry replica --join",
             )
-        return await self._driver.hand_over(to or None)
+        return await self._driver.transfer_leadership(to or None)
 
-    def _seen(self) -> Membership:
+    def _local_view(self) -> Membership:
         """Return the membership as this replica knows it."""
         core = self._driver.core
         configuration = core.configuration
         if configuration is None:
             return Membership("", 0, 0, None, ())
-        found = sorted({**configuration.addresses, **members(configuration)})
+        replicas = sorted({**configuration.addresses, **members(configuration)})
         return Membership(
             configuration.cluster_id,
             configuration.generation,
             core.configuration_index,
             core.leader,
-            tuple(self._member(configuration, replica) for replica in found),
+            tuple(self._member(configuration, replica) for replica in replicas),
         )
 
     def _member(self, configuration: Configuration, replica: str) -> Member:
@@ -260,10 +266,10 @@ def _role(configuration: Configuration, replica: str) -> str:
     return "leaving" if replica in configuration.outgoing else "awaited"
 
 
-def _change(wish: Add | Remove | Promote) -> Change:
-    match wish:
+def _change(operation: Add | Remove | Promote) -> Change:
+    match operation:
         case Add():
-            return AddMember(wish.id, wish.address, wish.learner)
+            return AddMember(operation.id, operation.address, operation.learner)
         case Remove():
-            return RemoveMember(wish.id)
-    return PromoteMember(wish.id)
+            return RemoveMember(operation.id)
+    return PromoteMember(operation.id)

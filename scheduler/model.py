@@ -162,7 +162,7 @@ class LabelSelector(Struct, frozen=True, gc=False, forbid_unknown_fields=True, r
         return (*equal, *self.match_expressions)
 
 
-class NeighbourTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+class PodAffinityTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
     """Selects the workloads in the same `topology_key` domain. Without a label selector it matches none."""
 
     topology_key: LabelKey
@@ -172,20 +172,20 @@ class NeighbourTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, r
     """If neither this nor `namespaces` is set, the term applies to the workload's own namespace."""
 
 
-class WeightedNeighbourTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
+class WeightedPodAffinityTerm(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
     """A preferred pod affinity or anti-affinity term and its weight."""
 
     weight: Annotated[int, Meta(ge=1, le=100)]
-    pod_affinity_term: NeighbourTerm
+    pod_affinity_term: PodAffinityTerm
 
 
-class Neighbours(Struct, frozen=True, gc=False, array_like=True):
+class PodAffinityRules(Struct, frozen=True, gc=False, array_like=True):
     """A workload's required and preferred pod affinity and anti-affinity terms."""
 
-    near: tuple[NeighbourTerm, ...] = ()
-    apart: tuple[NeighbourTerm, ...] = ()
-    rather_near: tuple[WeightedNeighbourTerm, ...] = ()
-    rather_apart: tuple[WeightedNeighbourTerm, ...] = ()
+    required: tuple[PodAffinityTerm, ...] = ()
+    required_anti: tuple[PodAffinityTerm, ...] = ()
+    preferred: tuple[WeightedPodAffinityTerm, ...] = ()
+    preferred_anti: tuple[WeightedPodAffinityTerm, ...] = ()
 
 
 class SpreadConstraint(Struct, frozen=True, gc=False, forbid_unknown_fields=True, rename="camel"):
@@ -243,7 +243,7 @@ class Workload(Struct, frozen=True, gc=False, array_like=True):
         return tuple((number, protocol) for (_, number), protocol in zip(self.ports, protocols, strict=True))
 
 
-class Rules(Struct, frozen=True, gc=False, array_like=True):
+class PlacementRules(Struct, frozen=True, gc=False, array_like=True):
     """A job's labels, affinity and topology spread constraints."""
 
     labels: tuple[tuple[str, str], ...] = ()
@@ -251,14 +251,14 @@ class Rules(Struct, frozen=True, gc=False, array_like=True):
     node_terms: tuple[NodeTerm, ...] | None = None
     """Required node affinity: one term must match. None means no requirement."""
     node_preferences: tuple[WeightedNodeTerm, ...] = ()
-    neighbours: Neighbours = Neighbours()
+    pod_affinity: PodAffinityRules = PodAffinityRules()
     spread: tuple[SpreadConstraint, ...] = ()
 
 
-NO_RULES = Rules()
+NO_RULES = PlacementRules()
 
 
-class Update(Struct, frozen=True, gc=False, array_like=True):
+class UpdatePolicy(Struct, frozen=True, gc=False, array_like=True):
     """How allocations are replaced during a rolling update or a drain."""
 
     unavailable_max: Annotated[int, Meta(ge=0, le=REPLICAS_MAX)] = 0
@@ -271,10 +271,10 @@ class Update(Struct, frozen=True, gc=False, array_like=True):
     auto_rollback: bool = False
 
 
-AT_ONCE = Update()
+AT_ONCE = UpdatePolicy()
 
 
-class Timetable(Struct, frozen=True, gc=False, array_like=True):
+class CronSchedule(Struct, frozen=True, gc=False, array_like=True):
     """The schedule of a periodic batch job. With an empty schedule the job runs once."""
 
     schedule: str = ""
@@ -285,7 +285,7 @@ class Timetable(Struct, frozen=True, gc=False, array_like=True):
     """If the previous run is still active: skip the new run (Forbid) or stop the previous one (Replace)."""
 
 
-ONCE = Timetable()
+NO_CRON = CronSchedule()
 
 
 class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
@@ -304,15 +304,15 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     node_selector: tuple[tuple[str, str], ...] = ()
     """Labels that a node must have, sorted."""
     tolerations: tuple[Toleration, ...] = ()
-    rules: Rules = NO_RULES
-    update: Update = AT_ONCE
+    rules: PlacementRules = NO_RULES
+    update: UpdatePolicy = AT_ONCE
     gpu_thousandths: Annotated[int, Meta(ge=0, le=1000 * GPUS_MAX)] = 0
     """A whole number of GPUs, or a fraction of one."""
     preemption: Literal["PreemptLowerPriority", "Never"] = "PreemptLowerPriority"
     """Whether the job may preempt lower-priority allocations."""
     gang: bool = False
     """Place all pending allocations in one plan, or none."""
-    cron: Timetable = ONCE
+    cron: CronSchedule = NO_CRON
     storage_bytes: Amount = 0
     extended: Extended = {}
     pool: str = DEFAULT_POOL
@@ -323,7 +323,7 @@ class ResolvedJob(Struct, frozen=True, gc=False, array_like=True):
     """The disruption budget: how many allocations preemption and drains must leave available."""
 
     @property
-    def stays_s(self) -> int:
+    def shortest_toleration_s(self) -> int:
         """The shortest ``tolerationSeconds`` of the job, or 0 if it has none."""
         return min((each.seconds for each in self.tolerations if each.seconds is not UNSET), default=0)
 

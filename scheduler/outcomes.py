@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from raft.errors import OutcomeUnknown
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.state.results import (
     CollectResult,
     JobResult,
@@ -22,7 +22,7 @@ from scheduler.state.results import (
     StopsResult,
 )
 
-_KINDS: tuple[type[Result], ...] = (
+_RESULT_TYPES: tuple[type[Result], ...] = (
     Result,
     LossResult,
     NodeResult,
@@ -37,7 +37,7 @@ _KINDS: tuple[type[Result], ...] = (
     NamespaceResult,
     PoolResult,
 )
-_decoders = {kind.__name__: msgspec.msgpack.Decoder(kind) for kind in _KINDS}
+_decoders = {kind.__name__: msgspec.msgpack.Decoder(kind) for kind in _RESULT_TYPES}
 _tagged = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 
 
@@ -56,5 +56,5 @@ def decode_result(data: bytes) -> Result:
     try:
         kind, raw = _tagged.decode(data)
         return _decoders[kind].decode(raw)
-    except (*UNREADABLE, KeyError) as error:
+    except (*DECODE_ERRORS, KeyError) as error:
         raise OutcomeUnknown(f"cannot decode the leader's response: {error}", hint="check its version") from None

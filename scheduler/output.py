@@ -16,11 +16,11 @@ from msgspec import Struct
 from raft.errors import Overloaded, SkerryError
 from scheduler.errors import NodeUnreachable
 from scheduler.forwarding import Failure, RemoteError
-from scheduler.proposals import Peers, decoded
+from scheduler.proposals import Peers, decode_rpc
 from scheduler.session import LogsReply
 
 SESSION_LOGS = "session-logs"
-ANSWER_S = 2.0
+RESPONSE_S = 2.0
 WAIT_MS_MAX = 30_000
 LINES_MAX = 10_000
 READERS_MAX = 256
@@ -29,7 +29,7 @@ ALLOCATIONS_MAX = 64
 """Maximum number of allocations merged into one response."""
 
 
-class LogsCall(Struct, frozen=True, array_like=True):
+class PeerLogsRequest(Struct, frozen=True, array_like=True):
     """A request to read an allocation's logs, if the receiver has the session of `node`."""
 
     node: str
@@ -39,10 +39,10 @@ class LogsCall(Struct, frozen=True, array_like=True):
     wait_ms: int
 
 
-class LogsAnswer(Struct, frozen=True, array_like=True):
+class PeerLogsResponse(Struct, frozen=True, array_like=True):
     """The response. `connected` says whether the replica has the session; if so, `reply` or `failure` is set."""
 
-    held: bool
+    connected: bool
     reply: LogsReply | None = None
     failure: Failure | None = None
 
@@ -56,7 +56,7 @@ class Line(Struct, frozen=True):
     text: str
 
 
-class Output(Struct, frozen=True):
+class MergedLogs(Struct, frozen=True):
     """Merged log lines in time order, with the cursors to resume from.
 
     `ended` means that no more lines will come. `current` means that everything written so far has been read.
@@ -77,7 +77,7 @@ class Session(Protocol):
         ...
 
 
-class Held(Protocol):
+class SessionLookup(Protocol):
     """This replica's agent sessions."""
 
     def get(self, node: str) -> Session | None:
@@ -85,11 +85,11 @@ class Held(Protocol):
         ...
 
 
-_call_decoder = msgspec.msgpack.Decoder(LogsCall)
-_answer_decoder = msgspec.msgpack.Decoder(LogsAnswer)
+_request_decoder = msgspec.msgpack.Decoder(PeerLogsRequest)
+_response_decoder = msgspec.msgpack.Decoder(PeerLogsResponse)
 
 
-class OutputReader:
+class LogReader:
     """Read logs through the replica that has the node's session.
 
     Args:
@@ -98,28 +98,30 @@ class OutputReader:
         peers: The transport to the other replicas.
     """
 
-    def __init__(self, *, others: Callable[[], Sequence[str]], held: Held, peers: Peers) -> None:
+    def __init__(self, *, others: Callable[[], Sequence[str]], sessions: SessionLookup, peers: Peers) -> None:
         self._others = others
-        self._held = held
+        self._sessions = sessions
         self._peers = peers
         self._readers = 0
 
     async def serve(self, body: bytes) -> bytes:
         """Handle the ``session-logs`` RPC. Raises BadRpc."""
-        call = decoded(_call_decoder.decode, body)
-        session = self._held.get(call.node)
+        request = decode_rpc(_request_decoder.decode, body)
+        session = self._sessions.get(request.node)
         if session is None:
-            return msgspec.msgpack.encode(LogsAnswer(False))
+            return msgspec.msgpack.encode(PeerLogsResponse(False))
         try:
-            reply = await session.logs(call.allocation, call.cursor, call.lines_max, call.wait_ms, timeout_s=ANSWER_S)
+            reply = await session.logs(
+                request.allocation, request.cursor, request.lines_max, request.wait_ms, timeout_s=RESPONSE_S
+            )
         except SkerryError as error:
             failure = Failure(error.code, error.message, error.hint, error.retryable, error.outcome, {})
-            return msgspec.msgpack.encode(LogsAnswer(True, None, failure))
-        return msgspec.msgpack.encode(LogsAnswer(True, reply))
+            return msgspec.msgpack.encode(PeerLogsResponse(True, None, failure))
+        return msgspec.msgpack.encode(PeerLogsResponse(True, reply))
 
     async def read(
         self, nodes: Mapping[str, str], cursors: Mapping[str, str], *, lines_max: int, wait_ms: int
-    ) -> Output:
+    ) -> MergedLogs:
         """Read the logs of the allocations in `nodes` (allocation to node), merged by time.
 
         If there are no new lines, wait up to `wait_ms` for some.
@@ -132,20 +134,20 @@ class OutputReader:
             raise Overloaded("too many concurrent log readers", hint="retry later")
         self._readers += 1
         try:
-            output = await self._round(nodes, cursors, lines_max, 0)
+            output = await self._read_all(nodes, cursors, lines_max, 0)
             if not output.lines and not output.ended and wait_ms:
-                output = await self._round(nodes, cursors, lines_max, min(wait_ms, WAIT_MS_MAX))
+                output = await self._read_all(nodes, cursors, lines_max, min(wait_ms, WAIT_MS_MAX))
             return output
         finally:
             self._readers -= 1
 
-    async def _round(
+    async def _read_all(
         self, nodes: Mapping[str, str], cursors: Mapping[str, str], lines_max: int, wait_ms: int
-    ) -> Output:
-        each = max(1, lines_max // max(1, len(nodes)))
+    ) -> MergedLogs:
+        lines_each = max(1, lines_max // max(1, len(nodes)))
         tasks = {
             allocation: asyncio.ensure_future(
-                self._one(LogsCall(node, allocation, cursors.get(allocation, ""), each, wait_ms))
+                self._read_one(PeerLogsRequest(node, allocation, cursors.get(allocation, ""), lines_each, wait_ms))
             )
             for allocation, node in nodes.items()
         }
@@ -156,32 +158,36 @@ class OutputReader:
                 task.cancel()
         return _merged(tasks, cursors)
 
-    async def _one(self, call: LogsCall) -> LogsReply:
-        session = self._held.get(call.node)
+    async def _read_one(self, request: PeerLogsRequest) -> LogsReply:
+        session = self._sessions.get(request.node)
         if session is not None:
-            return await session.logs(call.allocation, call.cursor, call.lines_max, call.wait_ms, timeout_s=ANSWER_S)
-        body = msgspec.msgpack.encode(call)
-        timeout_s = ANSWER_S + call.wait_ms / 1000 + 0.5
-        asking = [asyncio.ensure_future(self._ask(peer, body, timeout_s)) for peer in self._others()]
+            return await session.logs(
+                request.allocation, request.cursor, request.lines_max, request.wait_ms, timeout_s=RESPONSE_S
+            )
+        body = msgspec.msgpack.encode(request)
+        timeout_s = RESPONSE_S + request.wait_ms / 1000 + 0.5
+        tasks = [asyncio.ensure_future(self._query_peer(peer, body, timeout_s)) for peer in self._others()]
         try:
-            for answered in asyncio.as_completed(asking):
-                answer = await answered
-                if answer.failure is not None:
-                    raise RemoteError(answer.failure)
-                if answer.reply is not None:
-                    return answer.reply
+            for completed in asyncio.as_completed(tasks):
+                response = await completed
+                if response.failure is not None:
+                    raise RemoteError(response.failure)
+                if response.reply is not None:
+                    return response.reply
         finally:
-            for task in asking:
+            for task in tasks:
                 task.cancel()
         raise NodeUnreachable(
-            f"no reachable replica has a session with node {call.node}", hint="is its agent running?", node=call.node
+            f"no reachable replica has a session with node {request.node}",
+            hint="is its agent running?",
+            node=request.node,
         )
 
-    async def _ask(self, peer: str, body: bytes, timeout_s: float) -> LogsAnswer:
+    async def _query_peer(self, peer: str, body: bytes, timeout_s: float) -> PeerLogsResponse:
         try:
-            return _answer_decoder.decode(await self._peers.request(peer, SESSION_LOGS, body, timeout_s=timeout_s))
+            return _response_decoder.decode(await self._peers.request(peer, SESSION_LOGS, body, timeout_s=timeout_s))
         except (SkerryError, msgspec.DecodeError, msgspec.ValidationError):
-            return LogsAnswer(False)
+            return PeerLogsResponse(False)
 
 
 async def _until_lines(tasks: Sequence[asyncio.Future[LogsReply]]) -> None:
@@ -195,9 +201,9 @@ async def _until_lines(tasks: Sequence[asyncio.Future[LogsReply]]) -> None:
             return
 
 
-def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str, str]) -> Output:
+def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str, str]) -> MergedLogs:
     lines: list[Line] = []
-    onward = dict(cursors)
+    next_cursors = dict(cursors)
     errors: dict[str, str] = {}
     ended = current = True
     for allocation, task in tasks.items():
@@ -213,10 +219,10 @@ def _merged(tasks: Mapping[str, asyncio.Future[LogsReply]], cursors: Mapping[str
             continue
         reply = task.result()
         lines.extend(Line(line.t, allocation, line.stream, line.text) for line in reply.lines)
-        onward[allocation] = reply.cursor
+        next_cursors[allocation] = reply.cursor
         ended = ended and reply.ended
         current = current and (reply.current or reply.ended)
         if reply.error:
             errors[allocation] = reply.error
     lines.sort(key=lambda line: line.t)
-    return Output(lines, onward, ended, errors, current)
+    return MergedLogs(lines, next_cursors, ended, errors, current)

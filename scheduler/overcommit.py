@@ -15,7 +15,7 @@ MEMORY_PERCENT_MAX: Final = 200
 CpuPercent = Annotated[int, Meta(ge=100, le=CPU_PERCENT_MAX)]
 MemoryPercent = Annotated[int, Meta(ge=100, le=MEMORY_PERCENT_MAX)]
 
-_MOST: Final = {"cpu": CPU_PERCENT_MAX, "memory": MEMORY_PERCENT_MAX}
+_PERCENT_MAX: Final = {"cpu": CPU_PERCENT_MAX, "memory": MEMORY_PERCENT_MAX}
 _FACTOR: Final = re.compile(r"([0-9]{1,4})(?:\.([0-9]{1,2}))?", re.A)
 _OFFERED_MAX: Final = 1 << 60
 """Upper bound per node and resource, so that the sum of two fits in int64."""
@@ -32,14 +32,14 @@ class Overcommit(Struct, frozen=True, array_like=True):
 
     def offered(self, capacity: Capacity) -> Capacity:
         """Return the allocatable capacity of a node with this physical capacity, rounded down."""
-        cpu, memory = self.times(capacity.cpu_millicores, capacity.memory_bytes)
+        cpu, memory = self.scale(capacity.cpu_millicores, capacity.memory_bytes)
         return replace(capacity, cpu_millicores=cpu, memory_bytes=memory)
 
-    def times(self, cpu_millicores: int, memory_bytes: int) -> tuple[int, int]:
+    def scale(self, cpu_millicores: int, memory_bytes: int) -> tuple[int, int]:
         """Apply the factors to a CPU amount and a memory amount."""
-        return _times(cpu_millicores, self.cpu_percent), _times(memory_bytes, self.memory_percent)
+        return _scale(cpu_millicores, self.cpu_percent), _scale(memory_bytes, self.memory_percent)
 
-    def shown(self) -> dict[str, str]:
+    def formatted(self) -> dict[str, str]:
         """Return the factors in the form that `parse_factor` reads."""
         return {"cpu": format_factor(self.cpu_percent), "memory": format_factor(self.memory_percent)}
 
@@ -53,14 +53,14 @@ def parse_factor(resource: str, text: str) -> int:
     Raises:
         UnitError: The text is not a number with at most two decimals, or is out of range.
     """
-    most = _MOST[resource]
-    hint = f"write a factor from 1 (no overcommit) to {format_factor(most)}, such as 1.5"
+    maximum = _PERCENT_MAX[resource]
+    hint = f"write a factor from 1 (no overcommit) to {format_factor(maximum)}, such as 1.5"
     match = _FACTOR.fullmatch(text)
     if match is None:
         raise UnitError(f"{text[:32]!r} is not a factor with at most two decimals", hint)
     whole, decimals = match.groups(default="")
     percent = int(whole) * 100 + int(decimals.ljust(2, "0") or 0)
-    if not 100 <= percent <= most:
+    if not 100 <= percent <= maximum:
         raise UnitError(f"{resource} cannot be overcommitted by a factor of {text}", hint)
     return percent
 
@@ -70,5 +70,5 @@ def format_factor(percent: int) -> str:
     return f"{percent / 100:g}"
 
 
-def _times(amount: int, percent: int) -> int:
+def _scale(amount: int, percent: int) -> int:
     return max(amount, min(amount * percent // 100, _OFFERED_MAX))

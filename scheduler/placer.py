@@ -15,13 +15,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.log import Logger
 from raft.errors import SkerryError
 from scheduler.commands import Placement, Plan
 from scheduler.errors import JobError
 from scheduler.proposals import Applied
-from scheduler.state.results import PlanResult, Refusal
+from scheduler.state.results import PlanResult, RejectedPlacement
 
 DECISIONS = 16
 """Decisions per planner call, which blocks the event loop for about half a millisecond. The planner counts an expensive
@@ -32,11 +32,11 @@ PLACEMENTS_MAX = 48
 PLANS_MAX = 4
 """Maximum number of plans in flight."""
 PROPOSE_S = 10.0
-DOUBT_S = 30.0
+UNKNOWN_OUTCOME_S = 30.0
 """How long the placements of a plan with an unknown outcome stay in flight."""
 IDLE_S = 5.0
 """Maximum sleep without a wake-up."""
-REFUSALS_FREE = 3
+BACKOFF_AFTER_REJECTIONS = 3
 BACKOFF_FIRST_S = 1.0
 BACKOFF_MAX_S = 30.0
 BACKOFFS_MAX = 65_536
@@ -45,7 +45,7 @@ Key = tuple[str, int]
 """(allocation, attempt)."""
 
 
-class Drafted(Protocol):
+class PlannerResult(Protocol):
     """The result of one planner call."""
 
     @property
@@ -67,7 +67,7 @@ class Drafted(Protocol):
 class Engine(Protocol):
     """What the worker needs from the planner and the state."""
 
-    def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Drafted:
+    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> PlannerResult:
         """Place due allocations other than `in_flight` and `skip`, counting `in_flight` as allocated."""
         ...
 
@@ -84,33 +84,33 @@ class Backoffs:
     """Per-attempt rejection counts and backoff deadlines."""
 
     def __init__(self) -> None:
-        self._refused: dict[Key, tuple[int, float]] = {}
+        self._rejections: dict[Key, tuple[int, float]] = {}
 
-    def refused(self, key: Key, now_s: float) -> float:
+    def rejected(self, key: Key, now_s: float) -> float:
         """Count a rejection and return the backoff in seconds, which is 0 for the first two."""
-        count = self._refused.pop(key, (0, 0.0))[0] + 1
+        count = self._rejections.pop(key, (0, 0.0))[0] + 1
         pause_s = 0.0
-        if count >= REFUSALS_FREE:
-            pause_s = min(BACKOFF_FIRST_S * 2.0 ** min(count - REFUSALS_FREE, 16), BACKOFF_MAX_S)
-        self._refused[key] = (count, now_s + pause_s)
-        if len(self._refused) > BACKOFFS_MAX:
-            del self._refused[next(iter(self._refused))]
+        if count >= BACKOFF_AFTER_REJECTIONS:
+            pause_s = min(BACKOFF_FIRST_S * 2.0 ** min(count - BACKOFF_AFTER_REJECTIONS, 16), BACKOFF_MAX_S)
+        self._rejections[key] = (count, now_s + pause_s)
+        if len(self._rejections) > BACKOFFS_MAX:
+            del self._rejections[next(iter(self._rejections))]
         return pause_s
 
     def placed(self, key: Key) -> None:
         """Forget an attempt."""
-        self._refused.pop(key, None)
+        self._rejections.pop(key, None)
 
     def waiting(self, now_s: float) -> frozenset[Key]:
         """Return the attempts that are backing off."""
-        return frozenset(key for key, (_, until_s) in self._refused.items() if until_s > now_s)
+        return frozenset(key for key, (_, until_s) in self._rejections.items() if until_s > now_s)
 
     def next_s(self, now_s: float) -> float | None:
         """Return the seconds until the next backoff ends, or None."""
-        return min((until_s - now_s for _, until_s in self._refused.values() if until_s > now_s), default=None)
+        return min((until_s - now_s for _, until_s in self._rejections.values() if until_s > now_s), default=None)
 
 
-class Placer:
+class Worker:
     """The loop that makes plans and proposes them.
 
     Args:
@@ -140,7 +140,7 @@ class Placer:
         self._wall_ms = wall_ms
         self._log = log
         self._quarantine = quarantine
-        self._woken = Bell()
+        self._woken = Wakeup()
         self._backoffs = Backoffs()
         self._in_flight: dict[Key, Placement] = {}
         self._plans = 0
@@ -152,20 +152,20 @@ class Placer:
 
     def wake(self) -> None:
         """Trigger a scheduling pass."""
-        self._woken.ring()
+        self._woken.set()
 
     async def run(self) -> None:
         """Place until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                if self._plans < PLANS_MAX and (plan := await self._draft()) is not None:
+                if self._plans < PLANS_MAX and (plan := await self._build_plan()) is not None:
                     self._plans += 1
-                    group.create_task(self._carry(plan), name="plan")
+                    group.create_task(self._submit(plan), name="plan")
                     await asyncio.sleep(0)  # send this plan before making the next
                 else:
                     await self._idle()
 
-    async def _draft(self) -> Plan | None:
+    async def _build_plan(self) -> Plan | None:
         """Build one plan, or return None if nothing can be placed. Yields to the event loop between planner calls.
 
         Stops early once a call finds nothing more, so that a long queue does not delay the placements already found.
@@ -175,7 +175,7 @@ class Placer:
         while True:
             skip = self._backoffs.waiting(self._now_s())
             try:
-                draft = self._engine.draft(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
+                result = self._engine.plan(limit=DECISIONS, in_flight=self._in_flight, skip=skip)
             except JobError as error:
                 if self._quarantine is None:
                     raise
@@ -183,13 +183,13 @@ class Placer:
                 if placements:
                     break
                 continue
-            for placement in draft.placements:
+            for placement in result.placements:
                 key = (placement.allocation, placement.attempt)
                 assert key not in self._in_flight, f"{key} is in flight already"
                 self._in_flight[key] = placement
-            ring_epoch = ring_epoch if placements else draft.ring_epoch  # keep the oldest epoch
-            placements += draft.placements
-            if not draft.more or len(placements) >= PLACEMENTS_MAX or (placements and not draft.placements):
+            ring_epoch = ring_epoch if placements else result.ring_epoch  # keep the oldest epoch
+            placements += result.placements
+            if not result.more or len(placements) >= PLACEMENTS_MAX or (placements and not result.placements):
                 break
             await asyncio.sleep(0)
         if not placements:
@@ -202,7 +202,7 @@ class Placer:
         timeout_s = min([IDLE_S, *(max(wait_s, 0.005) for wait_s in due)])
         await self._woken.wait(timeout_s)
 
-    async def _carry(self, plan: Plan) -> None:
+    async def _submit(self, plan: Plan) -> None:
         """Propose `plan` and record its outcome."""
         try:
             applied = await self._propose(plan, PROPOSE_S)
@@ -210,11 +210,11 @@ class Placer:
             self._log.warning("a plan was not committed", code=error.code, why=error.message, outcome=error.outcome)
             if error.outcome == "unknown":  # it may still be applied, so keep it in flight for a while
                 await self._until_placed(plan)
-            self._settle(plan, ())
+            self._record_outcome(plan, ())
             await asyncio.sleep(BACKOFF_FIRST_S / 10)  # avoid a tight loop while overloaded or without a quorum
         else:
             result = applied.result
-            self._settle(plan, result.refused if isinstance(result, PlanResult) else ())
+            self._record_outcome(plan, result.refused if isinstance(result, PlanResult) else ())
         finally:
             self._plans -= 1
             self.wake()
@@ -224,25 +224,25 @@ class Placer:
 
         Proposing the same attempts again afterwards is safe, because apply rejects duplicates.
         """
-        ends_s = self._now_s() + DOUBT_S
+        ends_s = self._now_s() + UNKNOWN_OUTCOME_S
         while self._now_s() < ends_s:
             if all(self._engine.is_placed((p.allocation, p.attempt)) for p in plan.placements):
                 return
             await asyncio.sleep(BACKOFF_FIRST_S)
 
-    def _settle(self, plan: Plan, refused: Sequence[Refusal]) -> None:
-        refusals = {(refusal.allocation, refusal.attempt): refusal for refusal in refused}
+    def _record_outcome(self, plan: Plan, rejected: Sequence[RejectedPlacement]) -> None:
+        rejections = {(rejection.allocation, rejection.attempt): rejection for rejection in rejected}
         now_s = self._now_s()
         for placement in plan.placements:
             key = (placement.allocation, placement.attempt)
             self._in_flight.pop(key, None)
-            refusal = refusals.get(key)
-            if refusal is None:
+            rejection = rejections.get(key)
+            if rejection is None:
                 self._backoffs.placed(key)
                 continue
-            pause_s = self._backoffs.refused(key, now_s)
+            pause_s = self._backoffs.rejected(key, now_s)
             if pause_s:
                 self._log.warning(
-                    "a placement was rejected again", allocation=key[0], node=refusal.node, code=refusal.code,
-                    why=refusal.reason, pause_s=pause_s,
+                    "a placement was rejected again", allocation=key[0], node=rejection.node, code=rejection.code,
+                    why=rejection.reason, pause_s=pause_s,
                 )  # fmt: skip

@@ -3,14 +3,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 
-from scheduler.roster import Roster
+from scheduler.roster import ClusterHealth
 
 POLL_S = 2.0
-ANSWER_S = 0.5
+POLL_TIMEOUT_S = 0.5
 ABSENT_S = 6.0
 
 
-class Presence:
+class NodePresence:
     """Track which nodes have a session with any replica.
 
     This knowledge is local and never committed. A node without a session for `ABSENT_S` is absent: it gets no new
@@ -26,17 +26,17 @@ class Presence:
     def __init__(
         self,
         *,
-        roster: Roster,
+        health: ClusterHealth,
         registered: Callable[[], Sequence[str]],
         now_s: Callable[[], float],
         on_change: Callable[[], None],
     ) -> None:
-        self._roster = roster
+        self._health = health
         self._registered = registered
         self._now_s = now_s
         self._on_change = on_change
         self._seen_s: dict[str, float] = {}
-        self._told_s: dict[str, float] = {}
+        self._reported_s: dict[str, float] = {}
         """When each replica last reported its sessions."""
         self._absent: tuple[str, ...] = ()
 
@@ -51,17 +51,17 @@ class Presence:
             await self.poll()
             await asyncio.sleep(POLL_S)
 
-    def told(self, replica: str, nodes: Collection[str]) -> None:
+    def record(self, replica: str, nodes: Collection[str]) -> None:
         """Record that `replica` has sessions with these nodes."""
-        self._told_s[replica] = now_s = self._now_s()
+        self._reported_s[replica] = now_s = self._now_s()
         self._seen_s.update(dict.fromkeys(nodes, now_s))
 
     async def poll(self) -> None:
         """Query the replicas that have not reported recently, and update the absent nodes."""
         now_s = self._now_s()
-        known = [replica for replica, told_s in self._told_s.items() if now_s - told_s < POLL_S / 2]
-        for replica, nodes in (await self._roster.sessions(known=known, timeout_s=ANSWER_S)).items():
-            self.told(replica, nodes)
+        known = [replica for replica, reported_s in self._reported_s.items() if now_s - reported_s < POLL_S / 2]
+        for replica, nodes in (await self._health.sessions(known=known, timeout_s=POLL_TIMEOUT_S)).items():
+            self.record(replica, nodes)
         now_s = self._now_s()
         registered = self._registered()
         for node in registered:

@@ -16,21 +16,21 @@ from msgspec import Struct
 
 from cluster.errors import PeerError
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, SkerryError
-from raft.messages import UNREADABLE
-from scheduler.barriers import Barriers
+from raft.messages import DECODE_ERRORS
+from scheduler.barriers import ReadBarriers
 from scheduler.commands import Command, encode
-from scheduler.errors import RefusedByState
+from scheduler.errors import CommandRejected
 from scheduler.forwarding import (
     PROPOSE,
-    Answer,
-    ProposeCall,
+    LeaderResponse,
+    ProposeRequest,
     RemoteError,
-    decode_answer,
+    decode_response,
     decode_propose,
-    encode_answer,
-    encode_call,
-    refusal,
-    told,
+    encode_response,
+    encode_request,
+    error_response,
+    peer_failure,
 )
 
 WAITING_MAX = 4096
@@ -46,7 +46,7 @@ TIMEOUT_S_MAX = 60.0
 """Upper bound of a forwarded request's timeout."""
 
 # Error codes that call for a retry, possibly at another replica.
-TRY_AGAIN = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
+RETRYABLE_CODES = frozenset({"not-leader", "no-quorum", "proposal-dropped", "peer-unreachable", "state-diverged"})
 
 T = TypeVar("T")
 
@@ -62,11 +62,11 @@ class Applied(Struct, frozen=True):
     result: Any
     in_doubt: bool = False
 
-    def granted(self) -> Any:
+    def checked_result(self) -> Any:
         """Return the result, or raise CommandRejected if the state machine rejected the command."""
         result = self.result
         if result.code:
-            raise RefusedByState(result.code, result.message, result.hint, in_doubt=self.in_doubt)
+            raise CommandRejected(result.code, result.message, result.hint, in_doubt=self.in_doubt)
         return result
 
 
@@ -105,7 +105,7 @@ class Consensus(Protocol):
         """Return a locally applied index confirmed by a quorum round that starts within `wait_s`. Leader only."""
         ...
 
-    async def read_point(self, *, timeout_s: float) -> int:
+    async def linearizable_read(self, *, timeout_s: float) -> int:
         """Wait for a linearizable read point to be applied locally. Works on any replica."""
         ...
 
@@ -122,7 +122,7 @@ class Peers(Protocol):
         ...
 
 
-class Door(Protocol):
+class Proposer(Protocol):
     """What other components need from `Proposals`."""
 
     async def propose(self, command: Command, *, timeout_s: float) -> Applied:
@@ -165,9 +165,9 @@ class Proposals:
         self._waiting = 0
         self._waiting_max = waiting_max
         self._changed = asyncio.Event()
-        self._led: dict[asyncio.Timeout, str] = {}
+        self._attempts: dict[asyncio.Timeout, str] = {}
         """Running attempts, each with the leader it was sent to."""
-        self._barriers = Barriers(self._confirm)
+        self._barriers = ReadBarriers(self._confirm)
 
     @property
     def waiting(self) -> int:
@@ -179,19 +179,19 @@ class Proposals:
         """The term to send with requests to the current leader."""
         return self._term()
 
-    def check_term(self, called: int) -> None:
+    def check_term(self, request_term: int) -> None:
         """Raise NotLeader for a delayed request from another term. Older versions send 0, which is accepted."""
-        if called not in (0, self._term()):
+        if request_term not in (0, self._term()):
             raise NotLeader("the request is from another term", hint="retry shortly", leader=self._consensus.leader)
 
     def leader_changed(self) -> None:
         """Handle a change of role, term or leader: abort the attempts sent to a former leader."""
         self._changed.set()
         self._changed = asyncio.Event()
-        now = self._consensus.leader
-        for led, leader in self._led.items():
-            if now is not None and now != leader and not led.expired():
-                led.reschedule(0)
+        current = self._consensus.leader
+        for timeout, leader in self._attempts.items():
+            if current is not None and current != leader and not timeout.expired():
+                timeout.reschedule(0)
 
     async def run(self) -> None:
         """Serve the read barriers until cancelled."""
@@ -214,9 +214,9 @@ class Proposals:
                 if leader == self._node:
                     done = await self._consensus.propose(data, timeout_s=left_s)
                     return Applied(done.index, done.term, done.result, before)
-                body = encode_call(ProposeCall(data, int(left_s * 1000), self._term()))
-                answer = await self.ask(leader, PROPOSE, body, left_s)
-                return Applied(answer.index, answer.term, self._decode_result(answer.result), before)
+                body = encode_request(ProposeRequest(data, int(left_s * 1000), self._term()))
+                response = await self.call_leader(leader, PROPOSE, body, left_s)
+                return Applied(response.index, response.term, self._decode_result(response.result), before)
             except SkerryError as error:
                 in_doubt = before or error.outcome == "unknown"
                 raise
@@ -235,37 +235,37 @@ class Proposals:
     async def serve(self, method: str, body: bytes) -> bytes:
         """Handle a forwarded ``propose`` RPC. It is never forwarded again."""
         try:
-            answer = await self._serve_propose(body)
+            response = await self._serve_propose(body)
         except SkerryError as error:
-            answer = refusal(error)
-        return encode_answer(answer)
+            response = error_response(error)
+        return encode_response(response)
 
     # --- internals ----------------------------------------------------------------------------
 
-    async def _serve_propose(self, body: bytes) -> Answer:
-        call = decoded(decode_propose, body)
-        self.check_term(call.term)
+    async def _serve_propose(self, body: bytes) -> LeaderResponse:
+        request = decode_rpc(decode_propose, body)
+        self.check_term(request.term)
         with self._slot():
-            applied = await self._consensus.propose(call.data, timeout_s=seconds(call.timeout_ms))
-        return Answer(applied.index, applied.term, self._encode_result(applied.result), None)
+            applied = await self._consensus.propose(request.data, timeout_s=timeout_seconds(request.timeout_ms))
+        return LeaderResponse(applied.index, applied.term, self._encode_result(applied.result), None)
 
     async def _confirm(self, timeout_s: float) -> int:
         """Get one read point for a batch of readers, waiting for a leader if necessary."""
 
         async def attempt(_leader: str, left_s: float) -> int:
-            return await self._consensus.read_point(timeout_s=left_s)
+            return await self._consensus.linearizable_read(timeout_s=left_s)
 
         return await self.through_leader(attempt, timeout_s, writes=False)
 
-    async def ask(self, leader: str, method: str, body: bytes, timeout_s: float) -> Answer:
+    async def call_leader(self, leader: str, method: str, body: bytes, timeout_s: float) -> LeaderResponse:
         """Send one RPC to the leader. Raises the leader's error or a transport error."""
         try:
             raw = await self._peers.request(leader, method, body, timeout_s=timeout_s)
         except PeerError as error:
-            raise RemoteError(told(error)) from None
+            raise RemoteError(peer_failure(error)) from None
         try:
-            return decode_answer(raw)
-        except UNREADABLE as error:
+            return decode_response(raw)
+        except DECODE_ERRORS as error:
             raise OutcomeUnknown(f"{leader} sent a malformed {method} response: {error}", leader=leader) from None
 
     async def through_leader(
@@ -279,22 +279,22 @@ class Proposals:
         last: SkerryError | None = None
         unknown = False
         changed, pause_s = self._changed, PAUSE_S
-        led_s = clock()  # when a leader was last known, or the start
+        leader_seen_s = clock()  # when a leader was last known, or the start
         while (left_s := deadline - clock()) > 0:
             if changed is not self._changed:
                 changed, pause_s = self._changed, PAUSE_S
             leader = self._consensus.leader
             if leader is not None:
                 try:
-                    return await self._while_led(attempt(leader, left_s), leader)
+                    return await self._while_leader(attempt(leader, left_s), leader)
                 except SkerryError as error:
                     unknown = unknown or (writes and error.outcome == "unknown")
                     last = error
-                    if error.outcome != "unknown" and error.code not in TRY_AGAIN:
+                    if error.outcome != "unknown" and error.code not in RETRYABLE_CODES:
                         break
-                led_s, wait_s = clock(), pause_s
+                leader_seen_s, wait_s = clock(), pause_s
             else:
-                wait_s = left_s if unknown else led_s + LEADERLESS_S - clock()
+                wait_s = left_s if unknown else leader_seen_s + LEADERLESS_S - clock()
                 if wait_s <= 0:
                     break
             await self._pause(changed, max(0.0, min(wait_s, deadline - clock())))
@@ -311,20 +311,20 @@ class Proposals:
             leader=None,
         )
 
-    async def _while_led(self, attempt: Awaitable[T], leader: str) -> T:
+    async def _while_leader(self, attempt: Awaitable[T], leader: str) -> T:
         """Await `attempt`, but abort it with an unknown outcome once another leader is known."""
-        led = asyncio.timeout(None)  # `leader_changed` makes it expire
-        self._led[led] = leader
+        timeout = asyncio.timeout(None)  # `leader_changed` makes it expire
+        self._attempts[timeout] = leader
         try:
-            async with led:
+            async with timeout:
                 return await attempt
         except TimeoutError:
-            if not led.expired():
+            if not timeout.expired():
                 raise
-            now = self._consensus.leader
-            raise OutcomeUnknown(f"{leader} was replaced by {now} meanwhile", leader=now) from None
+            current = self._consensus.leader
+            raise OutcomeUnknown(f"{leader} was replaced by {current} meanwhile", leader=current) from None
         finally:
-            del self._led[led]
+            del self._attempts[timeout]
 
     async def _pause(self, event: asyncio.Event, timeout_s: float) -> None:
         try:
@@ -346,20 +346,20 @@ class Proposals:
             self._waiting -= 1
 
 
-class BadCall(SkerryError):
+class BadRpc(SkerryError):
     """Another replica sent a malformed RPC."""
 
     code = "bad-call"
 
 
-def decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+def decode_rpc(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode the body of a forwarded request. Raises BadRpc."""
     try:
         return decode(body)
-    except UNREADABLE as error:
-        raise BadCall(f"malformed forwarded request: {error}") from None
+    except DECODE_ERRORS as error:
+        raise BadRpc(f"malformed forwarded request: {error}") from None
 
 
-def seconds(timeout_ms: int) -> float:
+def timeout_seconds(timeout_ms: int) -> float:
     """Convert a forwarded request's timeout to seconds, capped at `TIMEOUT_S_MAX`."""
     return min(max(timeout_ms, 0) / 1000, TIMEOUT_S_MAX)

@@ -11,7 +11,7 @@ from scheduler.units import (
     format_gpu,
     format_memory,
     parse_cpu_millicores,
-    parse_gpus_together,
+    parse_gpu_total,
     parse_memory_bytes,
     whole_number,
 )
@@ -31,14 +31,14 @@ def parse_amount(name: str, text: str) -> int:
     return 0 if text == "0" else _PARSE.get(name, _parse_count)(text)
 
 
-def spelled(name: str, amount: int) -> str:
+def format_amount(name: str, amount: int) -> str:
     """Format an amount in the form that `parse_amount` reads."""
-    return _SPELL.get(name, str)(amount)
+    return _FORMAT.get(name, str)(amount)
 
 
-def spelled_all(amounts: Mapping[str, int]) -> dict[str, str]:
+def format_amounts(amounts: Mapping[str, int]) -> dict[str, str]:
     """Format all amounts, in the standard order of the dimensions."""
-    return {name: spelled(name, amount) for name, amount in in_order(amounts).items()}
+    return {name: format_amount(name, amount) for name, amount in in_order(amounts).items()}
 
 
 def _parse_count(text: str) -> int:
@@ -52,8 +52,8 @@ _PARSE: Final[dict[str, Callable[[str], int]]] = {
     "cpu": parse_cpu_millicores,
     "memory": parse_memory_bytes,
     STORAGE: parse_memory_bytes,
-    "gpu": parse_gpus_together,
+    "gpu": parse_gpu_total,
 }
-_SPELL: Final[dict[str, Callable[[int], str]]] = {
+_FORMAT: Final[dict[str, Callable[[int], str]]] = {
     "cpu": format_cpu, "memory": format_memory, STORAGE: format_memory, "gpu": format_gpu
 }  # fmt: skip

@@ -11,16 +11,16 @@ from typing import Any, Final
 
 from scheduler import commands
 from scheduler.commands import AllocationStatus, Command, Plan, ReportStatus, Run, StartRuns, SubmitJob
-from scheduler.differences import differences
-from scheduler.engine.drafts import Drafter
+from scheduler.differences import diff_jobs
+from scheduler.engine.drafts import Planner
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.engine.world import Profile
 from scheduler.errors import NeverFits
-from scheduler.explain import could_ever_fit, why_not_placed
-from scheduler.model import ONCE, Exit, ExitReason, job_id
-from scheduler.state import State
+from scheduler.explain import check_feasible, why_not_placed
+from scheduler.model import NO_CRON, Exit, ExitReason, job_id
+from scheduler.state import FSM
 from scheduler.state.results import JobResult, Result, StatusResult
-from scheduler.state.rolling import due
+from scheduler.state.rolling import rollout_due
 from scheduler.state.snapshot import FrozenState
 from scheduler.timetable import next_ms
 
@@ -29,7 +29,7 @@ ROUNDS_MAX: Final = 1_000
 _STOPPED: Final = Exit(code=None, signal=15, reason=ExitReason.STOPPED, status_known=True)
 
 
-def rehearse(
+def dry_run(
     frozen: FrozenState, command: SubmitJob, absent: Sequence[str] = (), profiles: Mapping[str, Profile] = BUILT_IN
 ) -> dict[str, Any]:
     """Return what would happen if `command` were committed next.
@@ -52,114 +52,114 @@ def rehearse(
     Raises:
         ValueError: The snapshot cannot be restored.
     """
-    return _Rehearsal(frozen, absent, profiles).run(command)
+    return _DryRun(frozen, absent, profiles).run(command)
 
 
-class _Rehearsal:
+class _DryRun:
     """A private copy of the state, with simulated nodes."""
 
     def __init__(self, frozen: FrozenState, absent: Sequence[str], profiles: Mapping[str, Profile]) -> None:
-        self.state = State(profiles)
+        self.state = FSM(profiles)
         self.state.restore(frozen.index, frozen.term, frozen.chunks())
-        self._drafter = Drafter(self.state)
+        self._planner = Planner(self.state)
         self._absent = absent
-        self._displaced: dict[str, str] = {}
+        self._preempted: dict[str, str] = {}
         """Preempted allocations of other jobs, mapped to their nodes."""
 
     def run(self, command: SubmitJob) -> dict[str, Any]:
         """See `dry_run`."""
         job, now_ms = job_id(command.job.workload.namespace, command.job.workload.job), command.time_ms
-        record = self.state.books.jobs.get(job)
+        record = self.state.store.jobs.get(job)
         before, spec = self._placed(job), None if record is None else record.spec
-        misfit = could_ever_fit(self.state, command.job)
-        result = self._apply(command) if misfit is None else _refused(job, misfit)
+        infeasible = check_feasible(self.state, command.job)
+        result = self._apply(command) if infeasible is None else _rejected(job, infeasible)
         assert isinstance(result, JobResult), "a submission returns a JobResult"
-        told: dict[str, Any] = {
+        summary: dict[str, Any] = {
             "job": job, "outcome": result.outcome, "version": result.version, "code": result.code,
-            "changes": [] if spec is None else differences(spec, command.job),
+            "changes": [] if spec is None else diff_jobs(spec, command.job),
         }  # fmt: skip
         if result.code:
-            return told | {"reason": result.message, "hint": result.hint}
-        if command.job.cron != ONCE:  # simulate one run
-            told["next_run_ms"] = next_ms(command.job.cron, now_ms)
+            return summary | {"reason": result.message, "hint": result.hint}
+        if command.job.cron != NO_CRON:  # simulate one run
+            summary["next_run_ms"] = next_ms(command.job.cron, now_ms)
             self._apply(StartRuns((Run(job, result.version, now_ms),), now_ms))
-        steps = self._play(job, now_ms, max(1, command.job.update.ready_ms))
+        steps = self._simulate(job, now_ms, max(1, command.job.update.ready_ms))
         after = self._placed(job)
-        return told | {
+        return summary | {
             "steps": steps,
             "stops": [
                 *(_pair(name, node) for name, (node, epoch) in before.items() if after.get(name) != (node, epoch)),
-                *(_pair(name, node) for name, node in self._displaced.items()),
+                *(_pair(name, node) for name, node in self._preempted.items()),
             ],
             "places": [_pair(name, node) for name, (node, epoch) in after.items() if before.get(name) != (node, epoch)],
-            "waiting": len(self.state.books.jobs.by_id[job].waiting),
+            "waiting": len(self.state.store.jobs.by_id[job].pending),
             "reason": why_not_placed(self.state, job, now_ms, self._absent),
         }
 
-    def _play(self, job: str, now_ms: int, ready_ms: int) -> int:
+    def _simulate(self, job: str, now_ms: int, ready_ms: int) -> int:
         """Simulate nodes and rollouts until nothing changes. Returns the number of rounds that stopped allocations."""
         steps = 0
         for _ in range(ROUNDS_MAX):
-            ended = self._end(job, now_ms)
+            ended = self._finish_stops(job, now_ms)
             placed = self._place(job, now_ms)
             steps += ended > 0
             now_ms += ready_ms
-            rolled = self._roll(job, now_ms)
+            rolled = self._advance_rollout(job, now_ms)
             if not (ended or placed or rolled):
                 break
         return steps
 
-    def _end(self, job: str, now_ms: int) -> int:
+    def _finish_stops(self, job: str, now_ms: int) -> int:
         """Report the job's stopping attempts as exited."""
-        books, record = self.state.books, self.state.books.jobs.by_id[job]
+        store, record = self.state.store, self.state.store.jobs.by_id[job]
         reports: dict[str, list[AllocationStatus]] = {}
         for slot in sorted(record.per_node):
-            node = books.nodes.names[slot]
+            node = store.nodes.names[slot]
             stops = self.state.desired_for(node)[1]
             for stop in stops:
-                if stop.allocation.rpartition(".")[0] == job and books.is_live(books.find(stop.allocation, stop.epoch)):
+                if stop.allocation.rpartition(".")[0] == job and store.is_live(store.find(stop.allocation, stop.epoch)):
                     reports.setdefault(node, []).append(self._report(stop.allocation, stop.epoch, "exited", _STOPPED))
-        return self._tell(reports, now_ms)
+        return self._apply_reports(reports, now_ms)
 
     def _place(self, job: str, now_ms: int) -> int:
         """Place the pending allocations, report them as running and report their victims as exited."""
-        drafted = self._drafter.draft(now_ms, absent=self._absent, takes=lambda name: name == job)
-        if not drafted.placements:
+        planned = self._planner.plan(now_ms, absent=self._absent, is_local=lambda name: name == job)
+        if not planned.placements:
             return 0
-        self._apply(Plan(drafted.placements, "dry-run", "", now_ms, drafted.ring_epoch))
+        self._apply(Plan(planned.placements, "dry-run", "", now_ms, planned.ring_epoch))
         reports: dict[str, list[AllocationStatus]] = {}
-        leaving = dict[tuple[str, int], str]()
-        for placement in drafted.placements:
+        victims = dict[tuple[str, int], str]()
+        for placement in planned.placements:
             if placement.victims is not None:
-                leaving.update(dict.fromkeys(placement.victims, placement.node))
+                victims.update(dict.fromkeys(placement.victims, placement.node))
                 continue
-            row = self.state.books.jobs.by_id[job].newest_row(int(placement.allocation.rpartition(".")[2]))
-            epoch = self.state.books.attempts.epoch[row]
+            row = self.state.store.jobs.by_id[job].newest_row(int(placement.allocation.rpartition(".")[2]))
+            epoch = self.state.store.attempts.epoch[row]
             reports.setdefault(placement.node, []).append(self._report(placement.allocation, epoch, "running", None))
-        for (allocation, epoch), node in leaving.items():
-            if self.state.books.attempts.stop_index[self.state.books.find(allocation, epoch)] == self.state.index:
-                self._displaced[allocation] = node
+        for (allocation, epoch), node in victims.items():
+            if self.state.store.attempts.stop_index[self.state.store.find(allocation, epoch)] == self.state.index:
+                self._preempted[allocation] = node
             reports.setdefault(node, []).append(self._report(allocation, epoch, "exited", _STOPPED))
-        return self._tell(reports, now_ms)
+        return self._apply_reports(reports, now_ms)
 
-    def _roll(self, job: str, now_ms: int) -> bool:
-        command, _ = due(self.state.books, now_ms)
+    def _advance_rollout(self, job: str, now_ms: int) -> bool:
+        command, _ = rollout_due(self.state.store, now_ms)
         if command is None or all(named.job != job for named in command.jobs):
             return False
         self._apply(command)
         return True
 
     def _report(self, allocation: str, epoch: int, state: str, end: Exit | None) -> AllocationStatus:
-        sequence = self.state.books.attempts.sequence[self.state.books.find(allocation, epoch)] + 1
+        sequence = self.state.store.attempts.sequence[self.state.store.find(allocation, epoch)] + 1
         return AllocationStatus(allocation, epoch, sequence, state, 0, "", end)
 
-    def _tell(self, reports: dict[str, list[AllocationStatus]], now_ms: int) -> int:
+    def _apply_reports(self, reports: dict[str, list[AllocationStatus]], now_ms: int) -> int:
         """Apply status reports and return how many took effect. Those of a lost node do not."""
         counted = 0
-        for node, told in reports.items():
+        for node, statuses in reports.items():
             entry = self.state.registration(node)
             assert entry is not None, "a placed attempt has a registered node"
-            result = self._apply(ReportStatus(node, entry.incarnation, tuple(told), now_ms))
+            result = self._apply(ReportStatus(node, entry.incarnation, tuple(statuses), now_ms))
             counted += result.applied if isinstance(result, StatusResult) else 0
         return counted
 
@@ -168,22 +168,22 @@ class _Rehearsal:
 
     def _placed(self, job: str) -> dict[str, tuple[str, int]]:
         """Return allocation → (node, epoch) for the live attempts that are not stopping."""
-        books, record = self.state.books, self.state.books.jobs.get(job)
+        store, record = self.state.store, self.state.store.jobs.get(job)
         if record is None:
             return {}
         found = {}
         for ordinal, row in enumerate(record.newest.tolist()):
-            if books.is_live(row) and not books.attempts.stop_index[row]:
+            if store.is_live(row) and not store.attempts.stop_index[row]:
                 found[record.allocation(ordinal)] = (
-                    books.nodes.names[books.attempts.node[row]],
-                    books.attempts.epoch[row],
+                    store.nodes.names[store.attempts.node[row]],
+                    store.attempts.epoch[row],
                 )
         return found
 
 
-def _refused(job: str, misfit: dict[str, Any]) -> JobResult:
+def _rejected(job: str, infeasible: dict[str, Any]) -> JobResult:
     """Build the result of a submission that no node could ever run."""
-    error = NeverFits.because(job, misfit)
+    error = NeverFits.because(job, infeasible)
     return JobResult(index=0, job=job, code=error.code, message=error.message, hint=error.hint)
 
 

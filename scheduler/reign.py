@@ -16,11 +16,11 @@ from scheduler.proposals import Consensus
 READY_S = 5.0
 RETRY_S = 0.1
 
-Work = Callable[[], Awaitable[None]]
+LeaderTask = Callable[[], Awaitable[None]]
 """Starts one leader-only task, which runs until it is cancelled."""
 
 
-class Reigns:
+class LeaderLoop:
     """Start the controllers when this replica becomes leader, and cancel them when it steps down.
 
     Args:
@@ -28,9 +28,9 @@ class Reigns:
         tasks: Started together, once all entries from earlier terms are applied locally.
     """
 
-    def __init__(self, *, consensus: Consensus, work: Sequence[Work]) -> None:
+    def __init__(self, *, consensus: Consensus, tasks: Sequence[LeaderTask]) -> None:
         self._consensus = consensus
-        self._work = work
+        self._tasks = tasks
         self._won = asyncio.Event()
         self._lost = asyncio.Event()
 
@@ -47,24 +47,24 @@ class Reigns:
         while True:
             await self._won.wait()
             self._lost.clear()
-            reign = asyncio.ensure_future(self._reign())
+            leading = asyncio.ensure_future(self._lead())
             lost = asyncio.ensure_future(self._lost.wait())
             try:
-                await asyncio.wait({reign, lost}, return_when=asyncio.FIRST_COMPLETED)
-                if reign.done():
-                    reign.result()  # controllers only finish because of a bug, so re-raise it
+                await asyncio.wait({leading, lost}, return_when=asyncio.FIRST_COMPLETED)
+                if leading.done():
+                    leading.result()  # controllers only finish because of a bug, so re-raise it
             finally:
-                reign.cancel()
+                leading.cancel()
                 lost.cancel()
-                await asyncio.gather(reign, lost, return_exceptions=True)
+                await asyncio.gather(leading, lost, return_exceptions=True)
 
-    async def _reign(self) -> None:
-        await self._caught_up()
+    async def _lead(self) -> None:
+        await self._catch_up()
         async with asyncio.TaskGroup() as group:
-            for part in self._work:
-                group.create_task(_run(part))
+            for task in self._tasks:
+                group.create_task(_run(task))
 
-    async def _caught_up(self) -> None:
+    async def _catch_up(self) -> None:
         """Wait until all entries committed before this term are applied locally."""
         while True:
             try:
@@ -75,5 +75,5 @@ class Reigns:
                 return
 
 
-async def _run(part: Work) -> None:
-    await part()
+async def _run(task: LeaderTask) -> None:
+    await task()

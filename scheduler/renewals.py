@@ -14,15 +14,15 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.log import Logger
 from raft.errors import NotLeader, SkerryError
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.commands import Command, encode
-from scheduler.leases import MS_NS, Rules
-from scheduler.proposals import BadCall, Consensus, Peers
-from scheduler.rounds import Rounds
-from scheduler.state import State
+from scheduler.leases import MS_NS, LeaseTiming
+from scheduler.proposals import BadRpc, Consensus, Peers
+from scheduler.rounds import Batcher
+from scheduler.state import FSM
 
 RENEW = "renew"
 RENEW_CLIENTS = "renew-clients"
@@ -38,7 +38,7 @@ IDLE_NS = 5_000 * MS_NS
 GRANTED = ""
 WITHHELD = "withheld"
 """Not granted for now: the holder's expiry is being committed, or the leader has not seen it register yet."""
-HELLO_AGAIN = frozenset({"no-such-node", "stale-incarnation", "node-lost"})
+REREGISTER_CODES = frozenset({"no-such-node", "stale-incarnation", "node-lost"})
 """Codes that require the node to register again before it gets a lease."""
 
 
@@ -50,7 +50,7 @@ class Renewal(Struct, frozen=True, gc=False, array_like=True):
     number: int
 
 
-class RenewCall(Struct, frozen=True, gc=False, array_like=True):
+class RenewRequest(Struct, frozen=True, gc=False, array_like=True):
     """A batch of renewals to confirm within `timeout_ms`, by a quorum round that starts after it arrives."""
 
     renewals: tuple[Renewal, ...]
@@ -65,31 +65,31 @@ class Grant(Struct, frozen=True, gc=False, array_like=True):
     registration: int
 
 
-def sharing_s(lease_ns: int, call: RenewCall) -> float:
+def batch_delay_s(lease_ns: int, request: RenewRequest) -> float:
     """Return how long the leader may delay a confirmation round so that more renewals share it, in seconds.
 
     The delay is at most a twentieth of the lease, so the holder gets its confirmation before the next renewal is due.
     It is also at most a third of the request's timeout.
     """
-    return min(lease_ns / 20e9, call.timeout_ms / 3000)
+    return min(lease_ns / 20e9, request.timeout_ms / 3000)
 
 
-class RenewReply(Struct, frozen=True, gc=False, array_like=True):
+class RenewResponse(Struct, frozen=True, gc=False, array_like=True):
     """The confirmed log index and one grant per renewal, in request order."""
 
     index: int
     grants: tuple[Grant, ...]
 
 
-class Leader(Protocol):
+class RenewalHandler(Protocol):
     """The leader-side handler of renewals."""
 
-    async def renew(self, call: RenewCall) -> RenewReply:
+    async def renew(self, request: RenewRequest) -> RenewResponse:
         """Record and confirm a batch of renewals. Raises SkerryError."""
         ...
 
 
-class Renews(Protocol):
+class Renewer(Protocol):
     """What sessions need from `RenewalForwarder`."""
 
     async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
@@ -116,8 +116,8 @@ class LeaseManager:
         node: str,
         consensus: Consensus,
         term: Callable[[], int],
-        state: State,
-        rules: Rules,
+        state: FSM,
+        rules: LeaseTiming,
         log: Logger,
         now_ns: Callable[[], int],
         wall_ms: Callable[[], int],
@@ -132,16 +132,16 @@ class LeaseManager:
         self._wall_ms = wall_ms
         self._term = 0
         self._seen_index = 0
-        self._woken = Bell()
+        self._woken = Wakeup()
 
-    def _not_leading(self) -> NotLeader:
+    def _not_leader(self) -> NotLeader:
         return NotLeader(
             f"cannot renew leases: {self._node} is not the active leader",
             hint="send the request to the leader",
             leader=self._consensus.leader,
         )
 
-    async def _decided(self, command: Command) -> object:
+    async def _propose_until_applied(self, command: Command) -> object:
         """Propose an idempotent command until it is applied, and return its result; None if the term ends first."""
         while self._term == self._current_term():
             try:
@@ -152,11 +152,11 @@ class LeaseManager:
         return None
 
 
-_call_decoder = msgspec.msgpack.Decoder(RenewCall)
-_reply_decoder = msgspec.msgpack.Decoder(RenewReply)
+_request_decoder = msgspec.msgpack.Decoder(RenewRequest)
+_response_decoder = msgspec.msgpack.Decoder(RenewResponse)
 
 
-class Renewals:
+class RenewalForwarder:
     """Batch the renewals that arrive at this replica and send them to the leader.
 
     Args:
@@ -168,14 +168,14 @@ class Renewals:
     """
 
     def __init__(
-        self, *, node: str, leader: Callable[[], str | None], peers: Peers, keeper: Leader, method: str = RENEW
+        self, *, node: str, leader: Callable[[], str | None], peers: Peers, manager: RenewalHandler, method: str = RENEW
     ) -> None:
         self._node = node
         self._method = method
         self._leader = leader
         self._peers = peers
-        self._keeper = keeper
-        self._rounds = Rounds(self._round, gap_s=ROUND_GAP_S, together_max=CALL_RENEWALS_MAX)
+        self._manager = manager
+        self._batcher = Batcher(self._round, gap_s=ROUND_GAP_S, batch_max=CALL_RENEWALS_MAX)
 
     async def renew(self, renewal: Renewal) -> tuple[int, Grant]:
         """Renew one lease and return (confirmed index, grant).
@@ -183,34 +183,34 @@ class Renewals:
         Raises:
             SkerryError: The renewal could not be confirmed.
         """
-        return await self._rounds.ask(renewal)
+        return await self._batcher.submit(renewal)
 
     async def serve(self, body: bytes) -> bytes:
         """Handle a batch of renewals from another replica."""
         try:
-            call = _call_decoder.decode(body)
-        except UNREADABLE as error:
-            raise BadCall(f"malformed renewal request: {error}") from None
-        return msgspec.msgpack.encode(await self._keeper.renew(call))
+            request = _request_decoder.decode(body)
+        except DECODE_ERRORS as error:
+            raise BadRpc(f"malformed renewal request: {error}") from None
+        return msgspec.msgpack.encode(await self._manager.renew(request))
 
     async def run(self) -> None:
         """Send batches until cancelled."""
-        await self._rounds.run()
+        await self._batcher.run()
 
-    async def _round(self, asked: Sequence[Renewal]) -> Sequence[tuple[int, Grant]]:
-        reply = await self._confirm(RenewCall(tuple(asked), int(ROUND_S * 1000)))
-        if len(reply.grants) != len(asked):
-            raise BadCall("the leader returned the wrong number of grants")
+    async def _round(self, batch: Sequence[Renewal]) -> Sequence[tuple[int, Grant]]:
+        reply = await self._confirm(RenewRequest(tuple(batch), int(ROUND_S * 1000)))
+        if len(reply.grants) != len(batch):
+            raise BadRpc("the leader returned the wrong number of grants")
         return [(reply.index, grant) for grant in reply.grants]
 
-    async def _confirm(self, call: RenewCall) -> RenewReply:
+    async def _confirm(self, request: RenewRequest) -> RenewResponse:
         leader = self._leader()
         if leader is None:
             raise NotLeader("no leader is known", hint="dial another replica", leader=None)
         if leader == self._node:
-            return await self._keeper.renew(call)
-        answer = await self._peers.request(leader, self._method, msgspec.msgpack.encode(call), timeout_s=ROUND_S)
+            return await self._manager.renew(request)
+        body = await self._peers.request(leader, self._method, msgspec.msgpack.encode(request), timeout_s=ROUND_S)
         try:
-            return _reply_decoder.decode(answer)
-        except UNREADABLE as error:
-            raise BadCall(f"{leader} sent a malformed renewal response: {error}") from None
+            return _response_decoder.decode(body)
+        except DECODE_ERRORS as error:
+            raise BadRpc(f"{leader} sent a malformed renewal response: {error}") from None

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from scheduler.defragmenting import search
-from scheduler.housekeeping import Housekeeper
-from scheduler.state.reserving import due
+from scheduler.housekeeping import Controller
+from scheduler.state.reserving import reservation_due
 
 POLL_S = 5.0
 
 
-class Reserver(Housekeeper):
+class ReservationController(Controller):
     """Periodically propose reservations and GPU defragmentation moves."""
 
     moves = 0
@@ -23,7 +23,7 @@ class Reserver(Housekeeper):
         while True:
             await asyncio.sleep(POLL_S)
             await self._move(absent())
-            command = due(self._state.books, self._wall_ms())
+            command = reservation_due(self._state.store, self._wall_ms())
             if command is not None:
                 await self._propose(command, "a reservation was not committed")
 

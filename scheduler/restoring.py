@@ -12,23 +12,23 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from raft.configuration import Configurations
+from raft.configuration import ConfigurationHistory
 from raft.disk import LOCK_NAME, RealDisk, RealFile
 from raft.errors import SkerryError, StoreCorrupt, StoreError
 from raft.log import Log
 from raft.messages import COMMAND, Base, Configuration, Snapshot, decode_configuration
-from raft.protocols import Dice, File, Frozen
+from raft.protocols import Rng, File, Frozen
 from raft.store.log_store import LogStore
-from raft.store.revival import Ancestry, revive
+from raft.store.revival import PreviousGeneration, force_new_cluster
 from raft.store.snapshots import Reader
-from scheduler.state import State
+from scheduler.state import FSM
 
-_NOTHING = (LOCK_NAME, "lost+found")
+_IGNORED_FILES = (LOCK_NAME, "lost+found")
 """Files allowed in an "empty" directory: the lock of a replica that never started, and ext4's lost+found."""
-_ANOTHER = "take another backup"
+_BAD_BACKUP_HINT = "take another backup"
 
 
-class Owner(Struct, frozen=True):
+class DirectoryOwner(Struct, frozen=True):
     """The replica that a data directory belongs to."""
 
     node: str
@@ -36,7 +36,7 @@ class Owner(Struct, frozen=True):
     segment_bytes: int
 
 
-class Revived(Struct, frozen=True):
+class RestoreResult(Struct, frozen=True):
     """The result of a restore. `index` is the last log index kept from the previous generation."""
 
     cluster_id: str
@@ -51,7 +51,7 @@ class RestoreError(SkerryError):
     code = "restore-refused"
 
 
-def inspect(backup: Path) -> tuple[Snapshot, State]:
+def inspect(backup: Path) -> tuple[Snapshot, FSM]:
     """Verify a whole backup file and return its metadata and state.
 
     Raises:
@@ -64,27 +64,27 @@ def inspect(backup: Path) -> tuple[Snapshot, State]:
     except OSError as error:
         raise RestoreError(f"{backup} cannot be read: {error.strerror}", hint="check the path") from None
     try:
-        return read(file, str(backup))
+        return read_backup(file, str(backup))
     finally:
         file.close()
 
 
-def read(file: File, name: str) -> tuple[Snapshot, State]:
+def read_backup(file: File, name: str) -> tuple[Snapshot, FSM]:
     """Like `inspect`, for an open file. `name` is used in error messages."""
     try:
-        reader, state = Reader(file, name.rpartition("/")[2]), State()
+        reader, state = Reader(file, name.rpartition("/")[2]), FSM()
         state.restore(reader.header.base.index, reader.header.base.term, reader.records())
     except StoreCorrupt as error:
-        raise StoreCorrupt(error.message, hint=_ANOTHER) from None
+        raise StoreCorrupt(error.message, hint=_BAD_BACKUP_HINT) from None
     except OSError as error:
         raise RestoreError(f"{name} cannot be read: {error.strerror}", hint="is it a file?") from None
     except ValueError as error:
-        raise RestoreError(f"{name} is not a complete snapshot: {error}", hint=_ANOTHER) from None
+        raise RestoreError(f"{name} is not a complete snapshot: {error}", hint=_BAD_BACKUP_HINT) from None
     assert reader.snapshot is not None, "the state was read to its end"
     return reader.snapshot, state
 
 
-def restore(backup: Path, directory: Path, owner: Owner, dice: Dice, wall_us: int) -> Revived:
+def restore(backup: Path, directory: Path, owner: DirectoryOwner, rng: Rng, wall_us: int) -> RestoreResult:
     """Restore `backup` into `directory`, as the only replica of a new cluster generation.
 
     The directory is filled in place, because it may be a mount point and a store is bound to its inode. It looks like
@@ -97,25 +97,27 @@ def restore(backup: Path, directory: Path, owner: Owner, dice: Dice, wall_us: in
     """
     snapshot, state = inspect(backup)
     if directory.exists() and (
-        not directory.is_dir() or any(each.name not in _NOTHING for each in directory.iterdir())
+        not directory.is_dir() or any(each.name not in _IGNORED_FILES for each in directory.iterdir())
     ):
         raise RestoreError(
             f"{directory} is not empty", hint="restore into a new directory; an old store is never overwritten"
         )
-    ancestry = Ancestry(decode_configuration(snapshot.header.configuration), snapshot.header.base)
-    store = _open(directory, owner, dice)
+    ancestry = PreviousGeneration(decode_configuration(snapshot.header.configuration), snapshot.header.base)
+    store = _open(directory, owner, rng)
     try:
-        configuration = revive(store, owner.node, ancestry, _frozen(state), wall_us)
+        configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
     except BaseException:
         _empty(directory)
         raise
     finally:
         store.close()
     _sync(directory.parent)
-    return _revived(ancestry, configuration)
+    return _result(ancestry, configuration)
 
 
-def survivor(directory: Path, owner: Owner, dice: Dice, until_index: int | None = None) -> tuple[LogStore, Ancestry]:
+def open_survivor(
+    directory: Path, owner: DirectoryOwner, rng: Rng, until_index: int | None = None
+) -> tuple[LogStore, PreviousGeneration]:
     """Open the data directory of a surviving replica. The caller closes the store.
 
     The returned history ends at `until_index`, by default at the end of the log.
@@ -127,7 +129,7 @@ def survivor(directory: Path, owner: Owner, dice: Dice, until_index: int | None 
     """
     if not (directory / "identity.json").exists():
         raise RestoreError(f"{directory} holds no replica", hint="name the data directory of the survivor")
-    store = _open(directory, owner, dice)
+    store = _open(directory, owner, rng)
     try:
         return store, _ancestry(store, directory, until_index)
     except BaseException:
@@ -135,7 +137,7 @@ def survivor(directory: Path, owner: Owner, dice: Dice, until_index: int | None 
         raise
 
 
-def recover(store: LogStore, ancestry: Ancestry, owner: Owner, wall_us: int) -> Revived:
+def recover(store: LogStore, ancestry: PreviousGeneration, owner: DirectoryOwner, wall_us: int) -> RestoreResult:
     """Make a survivor the only replica of a new generation.
 
     All entries up to the end of `ancestry` are applied, including unacknowledged ones. Later entries are discarded.
@@ -143,16 +145,16 @@ def recover(store: LogStore, ancestry: Ancestry, owner: Owner, wall_us: int) -> 
     Raises:
         RestoreError: an entry cannot be applied; nothing was changed.
     """
-    state = _replayed(store, ancestry.end.index)
-    configuration = revive(store, owner.node, ancestry, _frozen(state), wall_us)
-    return _revived(ancestry, configuration)
+    state = _replay(store, ancestry.end.index)
+    configuration = force_new_cluster(store, owner.node, ancestry, _freezer(state), wall_us)
+    return _result(ancestry, configuration)
 
 
-def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> Ancestry:
-    found, configurations = store.recovered, Configurations()
-    configurations.appended(found.entries)
-    if found.snapshot is not None:
-        header = found.snapshot.header
+def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> PreviousGeneration:
+    recovered, configurations = store.recovered, ConfigurationHistory()
+    configurations.appended(recovered.entries)
+    if recovered.snapshot is not None:
+        header = recovered.snapshot.header
         configurations.rebase(header.configuration_index, decode_configuration(header.configuration))
     if configurations.current is None:
         raise RestoreError(f"{directory} holds an empty replica: there is nothing to recover", hint="use another one")
@@ -160,23 +162,23 @@ def _ancestry(store: LogStore, directory: Path, until_index: int | None) -> Ance
         raise RestoreError(
             f"the state in {directory} is known to be wrong", hint="recover from another survivor, or from a backup"
         )
-    log = Log(found.entries, found.base)
-    first = found.snapshot.index if found.snapshot else 1
+    log = Log(recovered.entries, recovered.base)
+    first = recovered.snapshot.index if recovered.snapshot else 1
     end = log.last_index if until_index is None else until_index
     if not first <= end <= log.last_index:
         raise RestoreError(
             f"cannot recover until index {end}: {directory} covers indexes {first} to {log.last_index}",
             hint="choose an index in that range, use another replica, or restore a backup",
         )
-    return Ancestry(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
+    return PreviousGeneration(configurations.current, Base(end, log.term_at(end), log.hash_at(end)))
 
 
-def _replayed(store: LogStore, until_index: int) -> State:
+def _replay(store: LogStore, until_index: int) -> FSM:
     """Return the state after applying the log up to and including `until_index`."""
-    found, state = store.recovered, State()
-    if found.snapshot is not None:
-        state.restore(found.snapshot.index, found.snapshot.term, store.snapshots.chunks(found.snapshot))
-    for entry in found.entries:
+    recovered, state = store.recovered, FSM()
+    if recovered.snapshot is not None:
+        state.restore(recovered.snapshot.index, recovered.snapshot.term, store.snapshots.chunks(recovered.snapshot))
+    for entry in recovered.entries:
         if not state.index < entry.index <= until_index:
             continue
         if entry.kind != COMMAND:
@@ -192,7 +194,7 @@ def _replayed(store: LogStore, until_index: int) -> State:
     return state
 
 
-def _frozen(state: State) -> Callable[[int, int], Frozen]:
+def _freezer(state: FSM) -> Callable[[int, int], Frozen]:
     def freeze_at(index: int, term: int) -> Frozen:
         state.advance(index, term)
         return state.freeze()
@@ -200,17 +202,17 @@ def _frozen(state: State) -> Callable[[int, int], Frozen]:
     return freeze_at
 
 
-def _revived(ancestry: Ancestry, configuration: Configuration) -> Revived:
+def _result(ancestry: PreviousGeneration, configuration: Configuration) -> RestoreResult:
     before = tuple(sorted(ancestry.configuration.voters))
-    return Revived(configuration.cluster_id, configuration.generation, ancestry.end.index, before)
+    return RestoreResult(configuration.cluster_id, configuration.generation, ancestry.end.index, before)
 
 
-def _open(directory: Path, owner: Owner, dice: Dice) -> LogStore:
+def _open(directory: Path, owner: DirectoryOwner, rng: Rng) -> LogStore:
     return LogStore.open(
         RealDisk(directory),
         node_id=owner.node,
         cluster_name=owner.cluster,
-        dice=dice,
+        rng=rng,
         segment_bytes=owner.segment_bytes,
     )
 
@@ -218,7 +220,7 @@ def _open(directory: Path, owner: Owner, dice: Dice) -> LogStore:
 def _empty(directory: Path) -> None:
     """Remove a partly written store while its lock is still held."""
     for each in directory.iterdir():
-        if each.name not in _NOTHING:
+        if each.name not in _IGNORED_FILES:
             each.unlink()
 
 

@@ -5,30 +5,30 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from scheduler.housekeeping import Housekeeper
-from scheduler.state.rolling import candidates, due
+from scheduler.housekeeping import Controller
+from scheduler.state.rolling import candidates, rollout_due
 
 IDLE_S = 30.0
 PAUSE_S = 0.05
 """Minimum time between two passes. Reports that arrive in between are handled in one step."""
-JOBS_AT_ONCE = 64
+JOBS_PER_BATCH = 64
 """Jobs checked and applied before yielding to the event loop. A batch takes a few milliseconds."""
 
 
-class Roller(Housekeeper):
+class DeploymentController(Controller):
     """Propose the next rollout step of each job when it is due."""
 
     def applied(self, index: int) -> None:
         """Wake the loop if a rollout or drain is in progress."""
-        if self._state.books.jobs.rolling or self._state.books.nodes.draining:
-            self._woken.ring()
+        if self._state.store.jobs.rolling or self._state.store.nodes.draining:
+            self._woken.set()
 
     async def run(self) -> None:
         """Advance rollouts until cancelled."""
         while True:
-            jobs, soonest_ms = candidates(self._state.books), inf
-            for first in range(0, len(jobs), JOBS_AT_ONCE):
-                command, due_ms = due(self._state.books, self._wall_ms(), jobs[first : first + JOBS_AT_ONCE])
+            jobs, soonest_ms = candidates(self._state.store), inf
+            for first in range(0, len(jobs), JOBS_PER_BATCH):
+                command, due_ms = rollout_due(self._state.store, self._wall_ms(), jobs[first : first + JOBS_PER_BATCH])
                 if command is not None:
                     await self._propose(command, "a rollout step was not committed")
                 soonest_ms = min(soonest_ms, inf if due_ms is None else due_ms)

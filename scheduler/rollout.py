@@ -15,7 +15,7 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from scheduler.model import Update
+from scheduler.model import UpdatePolicy
 
 
 class Phase(StrEnum):
@@ -55,10 +55,12 @@ class Step(Struct, frozen=True):
     """When the result may change through time alone, or None."""
 
 
-NOTHING: Final = Step((), (), Phase.DONE, 0, 0, None)
+NO_STEP: Final = Step((), (), Phase.DONE, 0, 0, None)
 
 
-def next_step(update: Update, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0) -> Step:
+def next_step(
+    update: UpdatePolicy, fleet: Fleet, *, began_ms: int, promoted: bool, now_ms: int, needed: int = 0
+) -> Step:
     """Compute the next step of a rollout.
 
     Args:
@@ -74,47 +76,47 @@ def next_step(update: Update, fleet: Fleet, *, began_ms: int, promoted: bool, no
     runs = fleet.since_ms > 0
     ready = runs & (fleet.old | (ready_at <= now_ms))  # `now_ms` may lag: a slow clock or a delayed command
     updated, ready_count = count - int(np.count_nonzero(fleet.old)), int(np.count_nonzero(ready))
-    leaves = bool(np.count_nonzero(fleet.leaving))
+    draining = bool(np.count_nonzero(fleet.leaving))
     if began_ms == 0 or updated == ready_count == count:
-        phase, deadline_ms = Phase.ROLLING if leaves else Phase.DONE, None
+        phase, deadline_ms = Phase.ROLLING if draining else Phase.DONE, None
     else:
         phase, deadline_ms = _phase(update, ready_at[ready & ~fleet.old], count - updated, began_ms, promoted, now_ms)
     due = ready_at[runs & ~ready].tolist()
     if phase is Phase.ROLLING and deadline_ms is not None:
         due.append(deadline_ms)
     due_ms = min(due, default=None)
-    if updated == count and not leaves:  # the common case: waiting for replacements to become ready
+    if updated == count and not draining:  # the common case: waiting for replacements to become ready
         return Step((), (), phase, updated, ready_count, due_ms)
     rolls = phase is Phase.ROLLING and began_ms > 0
-    rolled = _allowed(update, fleet.old, updated, promoted) if rolls else np.zeros(count, dtype=np.bool_)
-    room = update.unavailable_max - (count - ready_count) if update.unavailable_max else count
-    rolled = _first(rolled, ready, room)
-    moved = _first(fleet.leaving & ~rolled, ready, room - int((rolled & ready).sum()))
+    rolled = _replaceable(update, fleet.old, updated, promoted) if rolls else np.zeros(count, dtype=np.bool_)
+    budget = update.unavailable_max - (count - ready_count) if update.unavailable_max else count
+    rolled = _within_budget(rolled, ready, budget)
+    moved = _within_budget(fleet.leaving & ~rolled, ready, budget - int((rolled & ready).sum()))
     if needed:
-        moved = _first(moved, runs, int((runs & ~rolled).sum()) - needed)
+        moved = _within_budget(moved, runs, int((runs & ~rolled).sum()) - needed)
     stop, moves = (tuple(flags.nonzero()[0].tolist()) for flags in (rolled | moved, moved))
     return Step(stop, moves, phase, updated, ready_count, due_ms)
 
 
 def _phase(
-    update: Update, arrived_at: NDArray[np.int64], outdated: int, began_ms: int, promoted: bool, now_ms: int
+    update: UpdatePolicy, ready_times: NDArray[np.int64], outdated: int, began_ms: int, promoted: bool, now_ms: int
 ) -> tuple[Phase, int | None]:
     """Return the phase of an unfinished rollout and its progress deadline."""
-    if update.canary and not promoted and outdated and len(arrived_at) >= update.canary:
+    if update.canary and not promoted and outdated and len(ready_times) >= update.canary:
         return Phase.CANARY, None
     if not update.deadline_ms:
         return Phase.ROLLING, None
-    deadline_ms = max(began_ms, int(arrived_at.max(initial=0))) + update.deadline_ms
+    deadline_ms = max(began_ms, int(ready_times.max(initial=0))) + update.deadline_ms
     return (Phase.STALLED if now_ms >= deadline_ms else Phase.ROLLING), deadline_ms
 
 
-def _allowed(update: Update, old: NDArray[np.bool_], updated: int, promoted: bool) -> NDArray[np.bool_]:
+def _replaceable(update: UpdatePolicy, old: NDArray[np.bool_], updated: int, promoted: bool) -> NDArray[np.bool_]:
     """Return the old allocations that may be replaced: all of them, or only enough to complete the canaries."""
     if promoted or not update.canary:
         return old
     return old & (old.cumsum() <= update.canary - updated)
 
 
-def _first(wanted: NDArray[np.bool_], costs: NDArray[np.bool_], room: int) -> NDArray[np.bool_]:
+def _within_budget(wanted: NDArray[np.bool_], costs: NDArray[np.bool_], budget: int) -> NDArray[np.bool_]:
     """Return the `wanted` entries that cost nothing, plus the first `budget` of the others."""
-    return wanted & (~costs | ((wanted & costs).cumsum() <= max(0, room)))
+    return wanted & (~costs | ((wanted & costs).cumsum() <= max(0, budget)))

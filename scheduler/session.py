@@ -26,7 +26,7 @@ Key = tuple[str, int]
 """(allocation, epoch): one attempt."""
 
 
-NOTHING = Capacity(0, 0, 0)
+NO_CAPACITY = Capacity(0, 0, 0)
 
 
 class AgentHello(Struct, frozen=True, gc=False, array_like=True, tag=1):
@@ -105,7 +105,7 @@ class Assignment(Struct, frozen=True, gc=False, array_like=True):
     workload: Workload
     gpus: tuple[int, ...] = ()
     """The GPU devices assigned to it, exclusively or shared."""
-    booked: Capacity = NOTHING
+    requests: Capacity = NO_CAPACITY
     """Its resource requests, which determine its share under contention."""
 
 
@@ -191,7 +191,7 @@ class LogsReply(Struct, frozen=True, gc=False, array_like=True, tag=10):
     """Whether everything written so far has been read."""
 
 
-OWNER_IS = "owner is "
+REDIRECT_PREFIX = "owner is "
 """The prefix of a `Goodbye.why` that redirects the agent. The ID of its shard's owner follows."""
 
 

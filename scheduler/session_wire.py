@@ -4,7 +4,7 @@ import asyncio
 
 from cluster.network import Channel, ChannelClosed
 from raft.errors import ProtocolViolation
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.protocols import Trace
 from scheduler.session import (
     Frame,
@@ -30,7 +30,7 @@ class BadFrame(Exception):
     """The agent sent a malformed frame."""
 
 
-class SessionWire:
+class SessionConnection:
     """Send, receive and trace the frames of one agent's WebSocket.
 
     Heartbeats outside the trace sample carry no message ID. Neither they nor their confirmations are traced.
@@ -53,7 +53,7 @@ class SessionWire:
         traced = not isinstance(body, HeartbeatConfirmed) or body.number == self._traced_heartbeat
         data = encode_frame(Frame(message if traced else "", lamport, hybrid, body))
         if traced:
-            self._trace.emit("send", m=message, to=self.peer, type=kind_of(body), bytes=len(data))
+            self._trace.emit("send", m=message, to=self.peer, type=message_type(body), bytes=len(data))
         try:
             if not self._channel.try_send(data):
                 async with asyncio.timeout(SEND_S):
@@ -72,7 +72,7 @@ class SessionWire:
             raise BadFrame(error.message) from None
         try:
             frame = decode_frame(data)
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadFrame(str(error)) from None
         self._trace.observe(frame.lc, frame.hlc)
         if frame.m:
@@ -80,16 +80,16 @@ class SessionWire:
                 self._traced_heartbeat = frame.body.number
             self.peer = getattr(frame.body, "node", self.peer)
             size = len(data)
-            self._trace.emit("recv", m=frame.m, fr=self.peer, type=kind_of(frame.body), bytes=size)
+            self._trace.emit("recv", m=frame.m, fr=self.peer, type=message_type(frame.body), bytes=size)
         return frame.body
 
-    async def refuse(self, code: str, message: str, hint: str) -> None:
+    async def reject(self, code: str, message: str, hint: str) -> None:
         """Send an error and close."""
-        await self._last(SessionRefused(code, message, hint), code)
+        await self._send_and_close(SessionRefused(code, message, hint), code)
 
     async def goodbye(self, why: str) -> None:
         """Send `Goodbye` and close."""
-        await self._last(Goodbye(why), why)
+        await self._send_and_close(Goodbye(why), why)
 
     async def close(self, why: str) -> None:
         """Close without sending a message."""
@@ -99,7 +99,7 @@ class SessionWire:
         except (TimeoutError, ConnectionError):
             pass
 
-    async def _last(self, body: SessionMessage, why: str) -> None:
+    async def _send_and_close(self, body: SessionMessage, why: str) -> None:
         try:
             await self.send(body)
         except SessionLost:
@@ -107,6 +107,6 @@ class SessionWire:
         await self.close(why)
 
 
-def kind_of(body: SessionMessage) -> str:
+def message_type(body: SessionMessage) -> str:
     """Return the name of a message's type."""
     return type(body).__name__

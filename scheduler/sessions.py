@@ -13,16 +13,16 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from cluster.log import Logger
-from cluster.network import Answer, Knock, NotAnUpgrade, OnKnock
+from cluster.network import Response, UpgradeRequest, NotAnUpgrade, UpgradeHandler
 from raft.errors import SkerryError
 from scheduler.commands import RegisterNode
 from scheduler.dimensions import vector
-from scheduler.held_session import HeldSession
+from scheduler.held_session import AgentSession
 from scheduler.model import NAME_PATTERN
-from scheduler.pace import Pace
-from scheduler.proposals import Door
+from scheduler.pace import Throttle
+from scheduler.proposals import Proposer
 from scheduler.protocols import Trace
-from scheduler.renewals import Renews
+from scheduler.renewals import Renewer
 from scheduler.session import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -30,8 +30,8 @@ from scheduler.session import (
     AgentHello,
     SessionAccepted,
 )
-from scheduler.session_wire import BadFrame, SessionLost, SessionWire
-from scheduler.state import State
+from scheduler.session_wire import BadFrame, SessionLost, SessionConnection
+from scheduler.state import FSM
 
 SESSIONS_MAX = 10_000
 HELLO_S = 5.0
@@ -40,7 +40,7 @@ REGISTER_S = 5.0
 GOODBYE_S = 1.0
 CLOSE_S = 1.0
 AMOUNT_MAX = 1 << 50
-REPORTS_APART_S = 0.05
+REPORT_INTERVAL_S = 0.05
 """Minimum interval between batches of status reports, which make up most of the log."""
 
 _NODE = re.compile(NAME_PATTERN)
@@ -54,7 +54,7 @@ class SessionDenied(SkerryError):
         self.code = code  # type: ignore[misc]  # per refusal, not per class
 
 
-class Sessions:
+class SessionRegistry:
     """All agent sessions of this replica.
 
     Args:
@@ -76,28 +76,28 @@ class Sessions:
         self,
         *,
         replica: str,
-        state: State,
-        door: Door,
+        state: FSM,
+        proposer: Proposer,
         trace: Trace,
         log: Logger,
         authorize: Callable[[str], None],
-        refused: Callable[[SkerryError], Answer],
+        error_response: Callable[[SkerryError], Response],
         cluster: Callable[[], tuple[str, int]],
         leader: Callable[[], str | None],
         wait_applied: Callable[..., Awaitable[None]],
         wall_ms: Callable[[], int],
-        renewals: Renews,
+        renewals: Renewer,
         added: Callable[[], tuple[str, ...]],
         lease_ms: int,
         sessions_max: int = SESSIONS_MAX,
     ) -> None:
         self._replica = replica
         self._state = state
-        self._door = door
+        self._proposer = proposer
         self._trace = trace
         self._log = log
         self._authorize = authorize
-        self._refused = refused
+        self._error_response = error_response
         self._cluster = cluster
         self._leader = leader
         self._wait_applied = wait_applied
@@ -106,14 +106,14 @@ class Sessions:
         self._added = added
         self._lease_ms = lease_ms
         self._sessions_max = sessions_max
-        self._reports = Pace(REPORTS_APART_S)
-        self._by_node: dict[str, HeldSession] = {}
+        self._reports = Throttle(REPORT_INTERVAL_S)
+        self._by_node: dict[str, AgentSession] = {}
         self._open = 0
         self._seen_index = 0
         self._stopping = False
         self._suspended = ""
 
-    def sockets(self) -> dict[str, OnKnock]:
+    def sockets(self) -> dict[str, UpgradeHandler]:
         """Return the WebSocket handlers for the peer listener."""
         return {SESSION_PATH: self._handle}
 
@@ -121,11 +121,11 @@ class Sessions:
         """Return each connected node's last reported (CPU nanoseconds, memory bytes)."""
         return {node: session.node_usage for node, session in sorted(self._by_node.items())}
 
-    def held(self) -> Mapping[str, HeldSession]:
+    def by_node(self) -> Mapping[str, AgentSession]:
         """Return all sessions by node."""
         return self._by_node
 
-    def get(self, node: str) -> HeldSession | None:
+    def get(self, node: str) -> AgentSession | None:
         """Return the session of `node`, if it is connected to this replica."""
         return self._by_node.get(node)
 
@@ -134,7 +134,7 @@ class Sessions:
         if self._by_node:
             for node in self._state.changed_nodes(self._seen_index):
                 if (session := self._by_node.get(node)) is not None:
-                    session.mark()
+                    session.mark_dirty()
         self._seen_index = index
 
     async def close(self) -> None:
@@ -160,26 +160,28 @@ class Sessions:
 
     # --- one connection -------------------------------------------------------------------------
 
-    async def _handle(self, knock: Knock) -> Answer | None:
+    async def _handle(self, request: UpgradeRequest) -> Response | None:
         try:
-            self._authorize(knock.header("Authorization"))
-            self._admits(more=0)
+            self._authorize(request.header("Authorization"))
+            self._check_admission(more=0)
         except SkerryError as error:
-            return self._refused(error)
+            return self._error_response(error)
         self._open += 1
         try:
-            channel = await knock.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
-            await self._talk(SessionWire(channel, self._trace))
+            channel = await request.accept(frame_bytes_max=FRAME_BYTES_MAX, close_s=CLOSE_S)
+            await self._serve(SessionConnection(channel, self._trace))
         except NotAnUpgrade:
-            return self._refused(SessionDenied("bad-hello", "not a WebSocket upgrade", "this path is only for agents"))
+            return self._error_response(
+                SessionDenied("bad-hello", "not a WebSocket upgrade", "this path is only for agents")
+            )
         except (ConnectionError, TimeoutError, SessionLost) as error:
             self._log.info("an agent's connection broke", why=repr(error))
-            return Answer(400)  # the connection is gone, so this is never sent
+            return Response(400)  # the connection is gone, so this is never sent
         finally:
             self._open -= 1
         return None
 
-    def _admits(self, more: int = 1) -> None:
+    def _check_admission(self, more: int = 1) -> None:
         """Raise SessionDenied unless this replica can accept `more` additional agents."""
         if self._suspended:
             raise SessionDenied(
@@ -190,22 +192,22 @@ class Sessions:
                 "overloaded", f"replica {self._replica} accepts no more agents", "connect to another replica"
             )
 
-    async def _talk(self, wire: SessionWire) -> None:
+    async def _serve(self, wire: SessionConnection) -> None:
         try:
             hello = await self._hello(wire)
             await self._register(hello)
-            self._admits(more=0)
+            self._check_admission(more=0)
         except SkerryError as error:
             self._log.warning("an agent was not admitted", node=wire.peer, code=error.code, why=error.message)
-            await wire.refuse(error.code, error.message, error.hint)
+            await wire.reject(error.code, error.message, error.hint)
             return
         cluster_id, generation = self._cluster()
-        session = HeldSession(
+        session = AgentSession(
             wire=wire,
             hello=hello,
             generation=generation,
             state=self._state,
-            door=self._door,
+            proposer=self._proposer,
             log=self._log,
             wall_ms=self._wall_ms,
             wait_applied=self._wait_applied,
@@ -213,12 +215,12 @@ class Sessions:
             added=self._added,
             reports=self._reports,
         )
-        older = self._by_node.get(hello.node)
+        previous = self._by_node.get(hello.node)
         self._by_node[hello.node] = session
         why = "broken"
         try:
-            if older is not None:
-                await older.end("replaced")
+            if previous is not None:
+                await previous.end("replaced")
             await wire.send(SessionAccepted(cluster_id, self._replica, self._leader(), self._lease_ms))
             self._trace.emit("conn", peer=hello.node, what="opened", why="session")
             self._log.info("a session started", node=hello.node, incarnation=hello.incarnation)
@@ -229,7 +231,7 @@ class Sessions:
             self._trace.emit("conn", peer=hello.node, what="closed", why=why)
             self._log.info("a session ended", node=hello.node, why=why)
 
-    async def _hello(self, wire: SessionWire) -> AgentHello:
+    async def _hello(self, wire: SessionConnection) -> AgentHello:
         """Receive and validate the first frame."""
         try:
             async with asyncio.timeout(HELLO_S):
@@ -253,7 +255,7 @@ class Sessions:
             )
         cluster_id, _ = self._cluster()
         if not cluster_id:
-            cluster_id = await self._formed()
+            cluster_id = await self._wait_for_bootstrap()
         if hello.cluster_id not in ("", cluster_id):
             raise SessionDenied(
                 "wrong-cluster",
@@ -263,10 +265,10 @@ class Sessions:
         if not _NODE.fullmatch(hello.node) or not all(0 <= amount < AMOUNT_MAX for amount in vector(hello.capacity)):
             raise SessionDenied("bad-hello", "node name or capacity is out of range", "names are DNS labels")
 
-    async def _formed(self) -> str:
+    async def _wait_for_bootstrap(self) -> str:
         """Wait for bootstrap and return the cluster ID. Agents often start together with the first replicas."""
         with contextlib.suppress(SkerryError):
-            await self._door.barrier(timeout_s=BARRIER_S)
+            await self._proposer.barrier(timeout_s=BARRIER_S)
         cluster_id, _ = self._cluster()
         if not cluster_id:
             raise SessionDenied("not-formed", "the cluster is not formed yet", "try again shortly")
@@ -274,9 +276,9 @@ class Sessions:
 
     async def _register(self, hello: AgentHello) -> None:
         """Commit the hello's registration unless it is already stored."""
-        await self._door.barrier(timeout_s=BARRIER_S)
-        known = self._state.registration(hello.node)
-        if known is not None and not known.lost_index and _same(known, hello):
+        await self._proposer.barrier(timeout_s=BARRIER_S)
+        registration = self._state.registration(hello.node)
+        if registration is not None and not registration.lost_index and _matches(registration, hello):
             return
         command = RegisterNode(
             hello.node,
@@ -293,16 +295,16 @@ class Sessions:
             gpus=hello.gpus,
             pool=hello.pool,
         )
-        applied = await self._door.propose(command, timeout_s=REGISTER_S)
+        applied = await self._proposer.propose(command, timeout_s=REGISTER_S)
         if applied.result.code:
             raise SessionDenied(applied.result.code, applied.result.message, applied.result.hint)
         await self._wait_applied(applied.index, timeout_s=REGISTER_S)
 
 
-def _same(known: Any, hello: AgentHello) -> bool:
+def _matches(registration: Any, hello: AgentHello) -> bool:
     """Return whether the stored registration matches the hello."""
     fields = (
         "incarnation", "boot_id", "capacity", "isolation", "isolation_why", "address", "labels", "taints",
         "installation", "gpus", "pool",
     )  # fmt: skip
-    return all(getattr(known, field) == getattr(hello, field) for field in fields)
+    return all(getattr(registration, field) == getattr(hello, field) for field in fields)

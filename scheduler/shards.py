@@ -14,13 +14,13 @@ from cluster.shards import next_owners
 from raft.errors import SkerryError
 from scheduler.commands import SetOwners, encode
 from scheduler.proposals import Consensus
-from scheduler.state import State
+from scheduler.state import FSM
 
 POLL_S = 0.1
-LOOK_WELL_S = 0.25
+HEALTHY_POLL_S = 0.25
 """Poll interval while every replica is live."""
 DEAD_S = 1.0
-FIRST_S = 2.0
+FIRST_ASSIGNMENT_S = 2.0
 """How long the first assignment waits for replicas that are still starting."""
 PROPOSE_S = 5.0
 
@@ -45,7 +45,7 @@ class Liveness:
         return tuple(sorted(self._seen_s))
 
 
-class OwnerKeeper:
+class ShardController:
     """Keep the set of shard owners equal to the set of live replicas.
 
     Args:
@@ -62,10 +62,10 @@ class OwnerKeeper:
         *,
         node: str,
         consensus: Consensus,
-        state: State,
+        state: FSM,
         members: Callable[[], Sequence[str]],
         following: Callable[[], Sequence[str]],
-        count_live: Callable[[tuple[str, ...] | None], None],
+        on_live: Callable[[tuple[str, ...] | None], None],
         now_s: Callable[[], float],
         wall_ms: Callable[[], int],
         log: Logger,
@@ -77,7 +77,7 @@ class OwnerKeeper:
         self._state = state
         self._members = members
         self._following = following
-        self._count_live = count_live
+        self._on_live = on_live
         self._now_s = now_s
         self._wall_ms = wall_ms
         self._log = log
@@ -85,38 +85,40 @@ class OwnerKeeper:
     async def run(self) -> None:
         """Poll and reassign shards until cancelled."""
         started_s = self._now_s()
-        liveness = Liveness(self._node, self._state.books.shards.owners, started_s)
+        liveness = Liveness(self._node, self._state.store.shards.owners, started_s)
         try:
             while True:
                 now_s = self._now_s()
                 live = liveness.live(self._following(), now_s)
                 complete = all(member in live for member in self._members())
-                if complete or self._state.books.shards.epoch or now_s - started_s >= FIRST_S:
-                    await self._settle(live)
+                if complete or self._state.store.shards.epoch or now_s - started_s >= FIRST_ASSIGNMENT_S:
+                    await self._reassign(live)
                 # after reassigning, so that the leader does not cover shards that have a new owner
-                self._count_live(live)
-                await asyncio.sleep(LOOK_WELL_S if complete else POLL_S)
+                self._on_live(live)
+                await asyncio.sleep(HEALTHY_POLL_S if complete else POLL_S)
         finally:
-            self._count_live(None)
+            self._on_live(None)
 
-    async def _settle(self, live: tuple[str, ...]) -> None:
+    async def _reassign(self, live: tuple[str, ...]) -> None:
         """Propose a new owner set if `live` calls for one and the rate limit allows it."""
-        shards = self._state.books.shards
+        shards = self._state.store.shards
         if self._owners_max:  # prefer current owners, then the leader, which commits without forwarding
             ranked = sorted(live, key=lambda replica: (replica not in shards.owners, replica != self._node, replica))
             live = tuple(ranked[: self._owners_max])
         owners = next_owners(shards.history, live, self._wall_ms())
         if owners is None:
             return
-        command = SetOwners(shards.epoch + 1, owners, self._node, _why(shards.owners, owners), self._wall_ms())
+        command = SetOwners(
+            shards.epoch + 1, owners, self._node, _describe_change(shards.owners, owners), self._wall_ms()
+        )
         try:
             await self._consensus.propose(encode(command), timeout_s=PROPOSE_S)
         except SkerryError as error:  # the next poll tries again
             self._log.warning("new owners were not committed", code=error.code, why=error.message)
 
 
-def _why(before: Sequence[str], after: Sequence[str]) -> str:
-    gone = [owner for owner in before if owner not in after]
-    come = [owner for owner in after if owner not in before]
-    said = [f"{', '.join(names)} {verb}" for names, verb in ((gone, "not live"), (come, "live")) if names]
-    return "; ".join(said)
+def _describe_change(before: Sequence[str], after: Sequence[str]) -> str:
+    removed = [owner for owner in before if owner not in after]
+    added = [owner for owner in after if owner not in before]
+    parts = [f"{', '.join(names)} {verb}" for names, verb in ((removed, "not live"), (added, "live")) if names]
+    return "; ".join(parts)

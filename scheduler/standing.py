@@ -12,10 +12,10 @@ from typing import Protocol
 
 from cluster.log import Logger
 from raft.errors import StateDiverged
-from raft.status import Standing
+from raft.status import ConsistencyStatus
 
 
-class Suspends(Protocol):
+class Suspendable(Protocol):
     """A component that serves agents from the state."""
 
     async def suspend(self, why: str) -> None:
@@ -27,7 +27,7 @@ class Suspends(Protocol):
         ...
 
 
-class Guard:
+class ConsistencyGuard:
     """Keep clients, agents and the worker away from a diverged state.
 
     Args:
@@ -38,20 +38,26 @@ class Guard:
     """
 
     def __init__(
-        self, *, node: str, standing: Callable[[], Standing], sessions: Suspends, pause: Callable[[], None], log: Logger
+        self,
+        *,
+        node: str,
+        status: Callable[[], ConsistencyStatus],
+        sessions: Suspendable,
+        pause: Callable[[], None],
+        log: Logger,
     ) -> None:
         self._node = node
-        self._standing = standing
+        self._status = status
         self._sessions = sessions
         self._pause = pause
         self._log = log
         self._changed = asyncio.Event()
-        if standing() is not Standing.OK:
+        if status() is not ConsistencyStatus.OK:
             self.changed()
 
     def check(self) -> None:
         """Raise StateDiverged if the local state must not be used."""
-        if self._standing() is Standing.DIVERGED:
+        if self._status() is ConsistencyStatus.DIVERGED:
             raise StateDiverged(
                 f"the state of replica {self._node} differs from the majority's and is being refetched",
                 hint="use another replica; `skerry status` shows the digests",
@@ -60,16 +66,16 @@ class Guard:
     @property
     def alert(self) -> str:
         """The alert for operators, or "" if the state is consistent."""
-        standing = self._standing()
-        if standing is Standing.DIVERGED:
+        status = self._status()
+        if status is ConsistencyStatus.DIVERGED:
             return f"the state of {self._node} differs from the majority's and is being refetched"
-        if standing is Standing.SPLIT:
+        if status is ConsistencyStatus.SPLIT:
             return "the replicas' states differ and no majority agrees: writes are halted"
         return ""
 
     def changed(self) -> None:
         """Handle a change of the consistency status."""
-        if self._standing() is Standing.DIVERGED:
+        if self._status() is ConsistencyStatus.DIVERGED:
             self._pause()
         self._changed.set()
 
@@ -78,10 +84,10 @@ class Guard:
         while True:
             await self._changed.wait()
             self._changed.clear()
-            if self._standing() is Standing.OK:
+            if self._status() is ConsistencyStatus.OK:
                 self._sessions.resume()
                 self._log.info("the state matches the majority's")
             else:
                 self._log.error(self.alert, code=StateDiverged.code)
-            if self._standing() is Standing.DIVERGED:
+            if self._status() is ConsistencyStatus.DIVERGED:
                 await self._sessions.suspend("the state of this replica is being refetched")

@@ -13,12 +13,12 @@ _VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
 
 def parse_taint(text: str) -> Taint:
     """Parse ``key=value:Effect`` or ``key:Effect``. Raises UnitError."""
-    mark, colon, effect = text.rpartition(":")
+    pair, colon, effect = text.rpartition(":")
     if not colon or effect not in tuple(TaintEffect):
         raise UnitError(
             f"{text[:80]!r} is not a taint", hint=f"write key=value:EFFECT, one of {', '.join(TaintEffect)}"
         )
-    key, value = _parts(mark)
+    key, value = _split_pair(pair)
     return Taint(key, value, TaintEffect(effect))
 
 
@@ -26,21 +26,21 @@ def parse_label(text: str) -> tuple[str, str]:
     """Parse ``key=value``. Raises UnitError."""
     if "=" not in text:
         raise UnitError(f"{text[:80]!r} is not a label", hint="write key=value, or key- to remove it")
-    return _parts(text)
+    return _split_pair(text)
 
 
 def check_labels(labels: Mapping[str, str]) -> None:
     """Raise UnitError if a label key or value is invalid."""
     for key, value in labels.items():
-        _parts(f"{key}={value}")
+        _split_pair(f"{key}={value}")
 
 
-def spelled(taint: Taint) -> str:
+def format_taint(taint: Taint) -> str:
     """Format a taint as ``key=value:Effect``, or ``key:Effect`` if it has no value."""
     return f"{taint.key}={taint.value}:{taint.effect}" if taint.value else f"{taint.key}:{taint.effect}"
 
 
-def _parts(text: str) -> tuple[str, str]:
+def _split_pair(text: str) -> tuple[str, str]:
     key, _, value = text.partition("=")
     if not _KEY.fullmatch(key):
         raise UnitError(

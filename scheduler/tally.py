@@ -6,7 +6,7 @@ from typing import Final
 from cluster.metrics import LATENCY_BUCKETS_S, Durations
 from scheduler.commands import Placement, Plan
 from scheduler.state.allocations import NONE
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.preempting import victims_of
 from scheduler.state.results import PlanResult
 
@@ -17,7 +17,7 @@ committed.
 _WAIT_BUCKETS_S: Final = (*LATENCY_BUCKETS_S[2:], 30.0, 60.0, 300.0, 1800.0)
 
 
-class Tally:
+class PlanStats:
     """Statistics of this replica's plans since it started, exported as metrics.
 
     The proposer counts a plan, not apply. So the replicas' counts add up, and replaying the log counts nothing.
@@ -32,7 +32,7 @@ class Tally:
 
     def __init__(self) -> None:
         self.outcomes = dict.fromkeys(OUTCOMES, 0)
-        self.refusals = Counter[str]()
+        self.rejections = Counter[str]()
         self.victims = 0
         self.latency = Durations(_WAIT_BUCKETS_S)
         self.plans = Durations()
@@ -41,27 +41,27 @@ class Tally:
         """Count a plan that was not committed, or whose outcome is unknown."""
         self.outcomes["error"] += len(plan.placements)
 
-    def applied(self, books: Books, plan: Plan, result: PlanResult, now_ms: int) -> None:
+    def applied(self, store: StateStore, plan: Plan, result: PlanResult, now_ms: int) -> None:
         """Count an applied plan. The store may have advanced since. `now_ms` is in Unix milliseconds."""
-        spare = sum(_is_on_spare(books, each, result.index) for each in plan.placements if each.spares)
+        spare = sum(_is_on_spare(store, each, result.index) for each in plan.placements if each.spares)
         nominated = len(plan.placements) - len(result.placed) - len(result.refused)
         self.outcomes["placed"] += len(result.placed) - spare
         self.outcomes["spare"] += spare
         self.outcomes["nominated"] += nominated
         self.outcomes["refused"] += len(result.refused)
-        for refusal in result.refused:
-            self.refusals[refusal.code] += 1
+        for rejection in result.refused:
+            self.rejections[rejection.code] += 1
         if nominated:
-            rows = {row for each in plan.placements for row in victims_of(books, each) if row != NONE}
-            self.victims += sum(books.attempts.stop_index[row] == result.index for row in rows)
+            rows = {row for each in plan.placements for row in victims_of(store, each) if row != NONE}
+            self.victims += sum(store.attempts.stop_index[row] == result.index for row in rows)
         first = Counter([allocation.rpartition(".")[0] for allocation, attempt, _ in result.placed if attempt == 1])
         for name, count in first.items():
-            if (job := books.jobs.get(name)) is not None and job.submitted_ms:
+            if (job := store.jobs.get(name)) is not None and job.submitted_ms:
                 # measured across two replicas' clocks
-                waited_ms = max(0, now_ms - max(job.submitted_ms, job.standing.run_ms))
+                waited_ms = max(0, now_ms - max(job.submitted_ms, job.status.run_ms))
                 self.latency.observe(waited_ms / 1000, now_ms / 1000, count)
 
 
-def _is_on_spare(books: Books, placement: Placement, index: int) -> bool:
-    row = books.find(placement.allocation, index)
-    return row != NONE and books.nodes.names[books.attempts.node[row]] != placement.node
+def _is_on_spare(store: StateStore, placement: Placement, index: int) -> bool:
+    row = store.find(placement.allocation, index)
+    return row != NONE and store.nodes.names[store.attempts.node[row]] != placement.node

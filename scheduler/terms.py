@@ -2,16 +2,16 @@ from __future__ import annotations
 
 from cluster.settings import Config
 from raft.core import CoreConfig
-from scheduler.leases import MS_NS, Rules
+from scheduler.leases import MS_NS, LeaseTiming
 
 
-def core_config(config: Config, store_id: str, *, founds: bool = True) -> CoreConfig:
+def core_config(config: Config, store_id: str, *, bootstrap: bool = True) -> CoreConfig:
     """Build the Raft configuration. `bootstrap` says whether this store may help to bootstrap a new cluster."""
     raft = config.raft
     return CoreConfig(
         id=config.replica.id,
         store_id=store_id,
-        founds=founds,
+        may_bootstrap=bootstrap,
         peers=tuple(sorted(config.replica.peers)),
         election_timeout_ns=raft.election_timeout_ms * 1_000_000,
         election_timeout_ns_max=raft.election_timeout_max_ms * 1_000_000,
@@ -32,13 +32,13 @@ def core_config(config: Config, store_id: str, *, founds: bool = True) -> CoreCo
     )
 
 
-def lease_rules(config: Config) -> Rules:
+def lease_timing(config: Config) -> LeaseTiming:
     """Build the lease timing from the configuration."""
     lease = config.lease
     allowance_ms = lease.reconnect_allowance_ms or lease.duration_ms * 3 // 2
-    return Rules(
+    return LeaseTiming(
         lease_ns=lease.duration_ms * MS_NS,
         reconnect_ns=allowance_ms * MS_NS,
         drift_ppm=lease.drift_ppm,
-        delta_ns=lease.fence_margin_ms * MS_NS,
+        fence_margin_ns=lease.fence_margin_ms * MS_NS,
     )

@@ -17,14 +17,14 @@ from cronsim import CronSim, CronSimError
 
 from scheduler.errors import JobFileError
 from scheduler.jobspec import JobSpec
-from scheduler.model import ONCE, Timetable
+from scheduler.model import NO_CRON, CronSchedule
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND: Final = timedelta(seconds=1)
 _DAY_S: Final = 86_400
 """A UTC offset changes by at most this much, and at most once in this time."""
-FORM: Final = 'write minute, hour, day, month and weekday, such as "30 2 * * *" or "*/5 * * * *"'
-_SHORT: Final = {
+SCHEDULE_HINT: Final = 'write minute, hour, day, month and weekday, such as "30 2 * * *" or "*/5 * * * *"'
+_MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -35,7 +35,7 @@ _SHORT: Final = {
 }
 
 
-def resolve_timetable(spec: JobSpec) -> Timetable:
+def resolve_schedule(spec: JobSpec) -> CronSchedule:
     """Validate and resolve a job's schedule.
 
     Raises:
@@ -45,55 +45,53 @@ def resolve_timetable(spec: JobSpec) -> Timetable:
         for name, value in (("timeZone", spec.time_zone), ("concurrencyPolicy", spec.concurrency_policy)):
             if value is not None:
                 raise JobFileError(f"{name} requires a schedule", hint="add a schedule", field=name)
-        return ONCE
+        return NO_CRON
     if spec.kind != "batch":
         raise JobFileError(
             "a service runs all the time and has no schedule", hint="leave the schedule out, or use kind batch",
             field="schedule",
         )  # fmt: skip
     schedule = " ".join(spec.schedule.split())
-    timetable = Timetable(_SHORT.get(schedule, schedule), spec.time_zone or "UTC", spec.concurrency_policy or "Forbid")
-    _check(timetable)
-    return timetable
+    cron = CronSchedule(_MACROS.get(schedule, schedule), spec.time_zone or "UTC", spec.concurrency_policy or "Forbid")
+    _check(cron)
+    return cron
 
 
-def _check(timetable: Timetable) -> None:
+def _check(cron: CronSchedule) -> None:
     try:
-        _zone(timetable.zone)
+        _zone(cron.zone)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise JobFileError(
-            f"timeZone {timetable.zone!r} is not a known time zone",
+            f"timeZone {cron.zone!r} is not a known time zone",
             hint="name a zone such as Europe/Zurich, or leave it out",
             field="timeZone",
         ) from None  # fmt: skip
     try:
-        comes = next_ms(timetable, 0) is not None
+        fires = next_ms(cron, 0) is not None
     except CronSimError as error:
-        zoned = "TZ=" in timetable.schedule
+        zoned = "TZ=" in cron.schedule
         raise JobFileError(
-            f"schedule {timetable.schedule!r}: {str(error)[:1].lower()}{str(error)[1:]}",
-            hint="name the zone in timeZone" if zoned else FORM,
+            f"schedule {cron.schedule!r}: {str(error)[:1].lower()}{str(error)[1:]}",
+            hint="name the zone in timeZone" if zoned else SCHEDULE_HINT,
             field="schedule",
         ) from None
-    if not comes:
-        raise JobFileError(
-            f"schedule {timetable.schedule!r} never fires", hint="check its day and month", field="schedule"
-        )
+    if not fires:
+        raise JobFileError(f"schedule {cron.schedule!r} never fires", hint="check its day and month", field="schedule")
 
 
-def next_ms(timetable: Timetable, after_ms: int) -> int | None:
+def next_ms(cron: CronSchedule, after_ms: int) -> int | None:
     """Return the first scheduled time after `after_ms`, or None. Times are Unix milliseconds."""
     try:
-        return 1000 * _first_s(timetable.schedule, _zone(timetable.zone), after_ms // 1000 + 1)
+        return 1000 * _first_s(cron.schedule, _zone(cron.zone), after_ms // 1000 + 1)
     except (StopIteration, OverflowError):  # no match in 50 years, or past the year 9999
         return None
 
 
-def last_ms(timetable: Timetable, until_ms: int) -> int | None:
+def last_ms(cron: CronSchedule, until_ms: int) -> int | None:
     """Return the last scheduled time up to `until_ms`. Searches with `next_ms`, so the two always agree."""
 
     def first_after(after_ms: int) -> int | None:
-        found_ms = next_ms(timetable, after_ms)
+        found_ms = next_ms(cron, after_ms)
         return found_ms if found_ms is not None and found_ms <= until_ms else None
 
     span_ms = 1000

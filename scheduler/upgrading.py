@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler import commands
 from scheduler.errors import BadCommand, CommandTooNew, NotUpgraded
 
-SILENT = 6
+DEFAULT_VERSION = 6
 """The command version assumed for replicas that do not announce one."""
 
 
-class Agreement:
+class VersionGate:
     """Validate every proposal, local or forwarded, before the leader appends it.
 
     Only connected replicas count. A disconnected one may return upgraded. If it does not, it stops at the first unknown
@@ -41,7 +41,7 @@ class Agreement:
         self._check = check
         self._rules = rules
 
-    def admitted(self, data: bytes) -> bytes:
+    def admit(self, data: bytes) -> bytes:
         """Decode a proposal and encode it again with the newest rules that all replicas support.
 
         Re-encoding keeps bytes that the decoder skipped, such as unknown fields, out of the log.
@@ -51,16 +51,16 @@ class Agreement:
             NotUpgraded: A replica does not support the command.
         """
         try:
-            envelope = commands.opened(data)
+            envelope = commands.decode_envelope(data)
         except CommandTooNew:
             raise _not_upgraded([self._node]) from None
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise BadCommand.because(error) from None
         command = envelope.command
         if isinstance(command, commands.SubmitJob | commands.Once) and len(data) > commands.COMMAND_BYTES_MAX:
             raise BadCommand.because(f"it is larger than {commands.COMMAND_BYTES_MAX} bytes")
         version = max(envelope.version, commands.version_of(command))
-        known = {node: told or SILENT for node, told in self._others().items()}
+        known = {node: announced or DEFAULT_VERSION for node, announced in self._others().items()}
         if behind := sorted(node for node, newest in known.items() if newest < version):
             raise _not_upgraded(behind)
         self._check(command)

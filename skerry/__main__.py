@@ -10,8 +10,8 @@ def main() -> None:
     try:
         from skerry import startup
 
-        if why := startup.check_environment():
-            print(f"skerry: {why}", file=sys.stderr)
+        if reason := startup.check_environment():
+            print(f"skerry: {reason}", file=sys.stderr)
             sys.exit(70)
         from skerry.cli.root import run
     except KeyboardInterrupt:  # imports can be slow on a busy machine

@@ -13,9 +13,9 @@ from msgspec import Struct
 from cluster.errors import NotFound
 from cluster.http import Api, Call, Route
 from cluster.metrics import Metrics
-from cluster.security import Authority, Scope
-from cluster.stream_requests import serving
-from cluster.streams import Streams
+from cluster.security import Authorizer, Scope
+from cluster.stream_requests import stream_handler
+from cluster.streams import StreamServer
 from raft.driver import Driver
 from skerry.bench_values import Values, write
 
@@ -50,11 +50,13 @@ class BenchApi:
             ],
             title="values",
             version="1",
-            authority=Authority({token: Scope.OPERATE}),
+            authority=Authorizer({token: Scope.OPERATE}),
             leader=self._leader,
             observe=lambda method, route, status, took_s: seconds(method, route, status).observe(took_s),
         )
-        self.streams = Streams(node=node, serve=serving(self.http), authority=self.http.authority, leader=self._leader)
+        self.streams = StreamServer(
+            node=node, serve=stream_handler(self.http), authority=self.http.authority, leader=self._leader
+        )
 
     def _leader(self) -> str | None:
         return self._driver.leader
@@ -65,9 +67,9 @@ class BenchApi:
 
     async def _get(self, call: Call) -> Value:
         await self._driver.read_index(timeout_s=TIMEOUT_S)
-        return Value(self._found(call.path["key"].encode()).decode())
+        return Value(self._lookup(call.path["key"].encode()).decode())
 
-    def _found(self, key: bytes) -> bytes:
+    def _lookup(self, key: bytes) -> bytes:
         found = self._values.table.get(key)
         if found is None:
             raise NotFound(f"key {key!r} does not exist", hint="write first")

@@ -17,13 +17,13 @@ from typing import Any
 
 from cluster.clock import SystemClock
 from raft.errors import SkerryError
-from skerry.peers.crossings import Crossings
+from skerry.peers.crossings import Relays
 
 NAMES = ("n1", "n2", "n3")
 ELECTION_TIMEOUT_MS = 150
 SETTLE_S = 0.5
-PATIENCE_S = 30.0
-FAILOVER_PATIENCE_S = 15.0
+TIMEOUT_S = 30.0
+FAILOVER_TIMEOUT_S = 15.0
 
 
 class LoadFailed(SkerryError):
@@ -37,13 +37,13 @@ class LoadFailed(SkerryError):
 
 
 @asynccontextmanager
-async def patiently(awaited: str) -> AsyncIterator[None]:
+async def deadline(awaited: str) -> AsyncIterator[None]:
     """Limit a block to `TIMEOUT_S`, and raise LoadFailed naming `awaited` if it takes longer."""
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             yield
     except TimeoutError:
-        raise LoadFailed(f"{awaited}: not within {PATIENCE_S:g} s") from None
+        raise LoadFailed(f"{awaited}: not within {TIMEOUT_S:g} s") from None
 
 
 class Process:
@@ -70,23 +70,23 @@ class Process:
             )
         return cls(process)
 
-    def ask(self, do: str, **arguments: Any) -> tuple[int, asyncio.Future[dict[str, Any]]]:
+    def send(self, do: str, **arguments: Any) -> tuple[int, asyncio.Future[dict[str, Any]]]:
         """Send a command and return its ID and a future for the response."""
         number = next(self._ids)
         self._waiting[number] = asyncio.get_running_loop().create_future()
-        self._tell({"id": number, "do": do, **arguments})
+        self._write({"id": number, "do": do, **arguments})
         return number, self._waiting[number]
 
-    async def answer(self, do: str, **arguments: Any) -> dict[str, Any]:
+    async def call(self, do: str, **arguments: Any) -> dict[str, Any]:
         """Send a command and return the response. Raises ConnectionError if the process exits first."""
-        return await self.ask(do, **arguments)[1]
+        return await self.send(do, **arguments)[1]
 
     def cancel(self, number: int) -> None:
         """Cancel a command. It gets no response."""
-        self._tell({"do": "cancel", "target": number})
+        self._write({"do": "cancel", "target": number})
         self._waiting.pop(number).cancel()
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Stop the process, gracefully if possible."""
         assert self.process.stdin is not None, "its input is a pipe"
         self.process.stdin.close()
@@ -97,7 +97,7 @@ class Process:
             await self.process.wait()
         await self._reading
 
-    def _tell(self, command: dict[str, Any]) -> None:
+    def _write(self, command: dict[str, Any]) -> None:
         assert self.process.stdin is not None, "its input is a pipe"
         self.process.stdin.write(json.dumps(command).encode() + b"\n")
 
@@ -119,7 +119,7 @@ class Process:
         self._waiting.clear()
 
 
-class Strike(StrEnum):
+class LeaderFault(StrEnum):
     """A way to take down the leader."""
 
     KILL = "kill"
@@ -137,13 +137,13 @@ class Cluster:
         relayed: Connect the replicas through relays, so that one can be partitioned.
     """
 
-    def __init__(self, directory: Path, *, crossings: bool = False) -> None:
+    def __init__(self, directory: Path, *, relayed: bool = False) -> None:
         addresses = free_addresses(2 * len(NAMES))
         self._directory = directory
         self._links = dict(zip(NAMES, addresses, strict=False))
         self.apis = dict(zip(NAMES, addresses[len(NAMES) :], strict=True))
         self.token = secrets.token_hex(16)
-        self._crossings = Crossings() if crossings else None
+        self._relays = Relays() if relayed else None
         self._configs: dict[str, dict[str, Any]] = {}
         self.processes: dict[str, Process] = {}
 
@@ -154,9 +154,9 @@ class Cluster:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await asyncio.gather(*(process.end() for process in self.processes.values()))
-        if self._crossings is not None:
-            await self._crossings.close()
+        await asyncio.gather(*(process.stop() for process in self.processes.values()))
+        if self._relays is not None:
+            await self._relays.close()
 
     @property
     def pids(self) -> list[int]:
@@ -165,9 +165,9 @@ class Cluster:
 
     async def leader(self) -> str:
         """Wait until all replicas follow one leader and have applied its whole log. Return its name."""
-        async with patiently("one leader whom all replicas follow"):
+        async with deadline("one leader whom all replicas follow"):
             while True:
-                answers = await asyncio.gather(*(one.answer("status") for one in self.processes.values()))
+                answers = await asyncio.gather(*(one.call("status") for one in self.processes.values()))
                 leaders = {answer["leader"] for answer in answers}
                 applied = {answer["applied_index"] for answer in answers}
                 last = {answer["last_index"] for answer in answers}
@@ -175,40 +175,40 @@ class Cluster:
                     return str(leaders.pop())
                 await asyncio.sleep(0.05)
 
-    async def failover_ms(self, strike: Strike) -> float:
+    async def failover_ms(self, fault: LeaderFault) -> float:
         """Take down the leader, return the time until another replica acknowledges a write, and restore the cluster."""
         leader = await self.leader()
         await asyncio.sleep(SETTLE_S)
-        struck = self.processes.pop(leader)
-        probes = {name: process.ask("probe") for name, process in self.processes.items()}
-        struck_ns = SystemClock().now_ns()
-        self._strike(leader, struck, strike)
+        victim = self.processes.pop(leader)
+        probes = {name: process.send("probe") for name, process in self.processes.items()}
+        injected_ns = SystemClock().now_ns()
+        self._inject(leader, victim, fault)
         done, _ = await asyncio.wait(
             [answer for _, answer in probes.values()],
-            timeout=FAILOVER_PATIENCE_S,
+            timeout=FAILOVER_TIMEOUT_S,
             return_when=asyncio.FIRST_COMPLETED,
         )
         if not done:
-            raise LoadFailed(f"no survivor acknowledged a write within {FAILOVER_PATIENCE_S:g} s")
+            raise LoadFailed(f"no survivor acknowledged a write within {FAILOVER_TIMEOUT_S:g} s")
         first_ns = min(answer.result()["acknowledged_ns"] for answer in done)
         for name, (number, answer) in probes.items():
             if not answer.done():
                 self.processes[name].cancel(number)
-        if strike is Strike.CUT:
-            assert self._crossings is not None, "only members with relays between them can be cut off"
-            self._crossings.heal()
-            self.processes[leader] = struck
+        if fault is LeaderFault.CUT:
+            assert self._relays is not None, "only members with relays between them can be cut off"
+            self._relays.heal()
+            self.processes[leader] = victim
         else:
-            await struck.end()
+            await victim.stop()
             await self._start(leader)
-        return float(first_ns - struck_ns) / 1e6
+        return float(first_ns - injected_ns) / 1e6
 
-    def _strike(self, name: str, process: Process, strike: Strike) -> None:
-        if strike is Strike.CUT:
-            assert self._crossings is not None, "only members with relays between them can be cut off"
-            self._crossings.cut(name)
+    def _inject(self, name: str, process: Process, fault: LeaderFault) -> None:
+        if fault is LeaderFault.CUT:
+            assert self._relays is not None, "only members with relays between them can be cut off"
+            self._relays.cut(name)
         else:
-            process.process.send_signal(signal.SIGKILL if strike is Strike.KILL else signal.SIGTERM)
+            process.process.send_signal(signal.SIGKILL if fault is LeaderFault.KILL else signal.SIGTERM)
 
     async def _start(self, name: str) -> None:
         """Start or restart one replica."""
@@ -226,7 +226,7 @@ class Cluster:
     async def _route(self, source: str, to: str) -> str:
         """The address at which `source` reaches `to`."""
         address = self._links[to]
-        return address if self._crossings is None else await self._crossings.open(to, address, source)
+        return address if self._relays is None else await self._relays.open(to, address, source)
 
 
 def free_addresses(number: int) -> list[str]:

@@ -29,63 +29,63 @@ VALUE = b"x" * VALUE_BYTES
 _LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 
 
-class Clock:
+class Window:
     """The measurement window of a load and the latencies recorded in it."""
 
     def __init__(self, seconds: float, warm_s: float) -> None:
         self.start = perf_counter() + warm_s
         self.end = self.start + seconds
         self._seconds = seconds
-        self.taken: list[float] = []
+        self.latencies_s: list[float] = []
 
     def figures(self) -> dict[str, float]:
         """Return throughput and latency quantiles."""
-        self.taken.sort()
+        self.latencies_s.sort()
         return {
-            "per_s": len(self.taken) / self._seconds,
-            "p50_ms": self.taken[len(self.taken) // 2] * 1e3,
-            "p99_ms": self.taken[len(self.taken) * 99 // 100] * 1e3,
+            "per_s": len(self.latencies_s) / self._seconds,
+            "p50_ms": self.latencies_s[len(self.latencies_s) // 2] * 1e3,
+            "p99_ms": self.latencies_s[len(self.latencies_s) * 99 // 100] * 1e3,
         }
 
 
 class Caller(asyncio.Protocol):
     """One HTTP connection that sends the next request as soon as a response arrives."""
 
-    def __init__(self, clock: Clock, request: Callable[[], bytes]) -> None:
-        self.over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def __init__(self, clock: Window, request: Callable[[], bytes]) -> None:
+        self.finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._clock = clock
         self._request = request
-        self._answer = b""
+        self._response = b""
         self._begun = 0.0
         self._transport: asyncio.WriteTransport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the first request."""
         self._transport = cast(asyncio.WriteTransport, transport)
-        self._ask()
+        self._send()
 
     def data_received(self, data: bytes) -> None:
         """Buffer a response and record its latency once it is complete."""
-        self._answer += data
-        head, found, body = self._answer.partition(b"\r\n\r\n")
+        self._response += data
+        head, found, body = self._response.partition(b"\r\n\r\n")
         if not found:
             return
         length = _LENGTH.search(head + b"\r\n")
         if length is not None and len(body) < int(length[1]):
             return
         if length is None or not head.startswith(b"HTTP/1.1 200"):
-            self._finish(ConnectionError(self._answer.decode(errors="replace")))
+            self._finish(ConnectionError(self._response.decode(errors="replace")))
             return
         if self._begun >= self._clock.start:
-            self._clock.taken.append(perf_counter() - self._begun)
-        self._ask()
+            self._clock.latencies_s.append(perf_counter() - self._begun)
+        self._send()
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the load unless it has finished."""
         self._finish(error or ConnectionError("the server closed the connection"))
 
-    def _ask(self) -> None:
-        self._answer = b""
+    def _send(self) -> None:
+        self._response = b""
         self._begun = perf_counter()
         if self._begun < self._clock.end:
             self._transport.write(self._request())
@@ -93,8 +93,8 @@ class Caller(asyncio.Protocol):
             self._finish(None)
 
     def _finish(self, error: Exception | None) -> None:
-        if not self.over.done():
-            self.over.set_result(None) if error is None else self.over.set_exception(error)
+        if not self.finished.done():
+            self.finished.set_result(None) if error is None else self.finished.set_exception(error)
             self._transport.close()
 
 
@@ -121,17 +121,17 @@ def requests(what: str, address: str, token: str) -> Callable[[], bytes]:
     return gateway
 
 
-async def load_http(what: str, address: str, token: str, outstanding: int, clock: Clock) -> None:
+async def load_http(what: str, address: str, token: str, outstanding: int, clock: Window) -> None:
     """Run one connection per caller, with one request in flight on each."""
     loop, request = asyncio.get_running_loop(), requests(what, address, token)
     host, _, port = address.rpartition(":")
     callers = [
         (await loop.create_connection(lambda: Caller(clock, request), host, int(port)))[1] for _ in range(outstanding)
     ]
-    await asyncio.gather(*(caller.over for caller in callers))
+    await asyncio.gather(*(caller.finished for caller in callers))
 
 
-async def load_stream(what: str, address: str, token: str, outstanding: int, clock: Clock) -> None:
+async def load_stream(what: str, address: str, token: str, outstanding: int, clock: Window) -> None:
     """Run all callers on one stream. `what` is ``put`` or ``get``."""
     choice = Random(0)  # noqa: S311  keys, no secrets
     method, body = ("PUT", json.dumps({"value": VALUE.decode()}).encode()) if what == "put" else ("GET", b"")
@@ -145,7 +145,7 @@ async def load_stream(what: str, address: str, token: str, outstanding: int, clo
                 if answered.status not in accepted:
                     raise ConnectionError(answered.body.decode())
                 if begun >= clock.start:
-                    clock.taken.append(perf_counter() - begun)
+                    clock.latencies_s.append(perf_counter() - begun)
 
         await asyncio.gather(*(caller() for _ in range(outstanding)))
         await stream.close()
@@ -154,7 +154,7 @@ async def load_stream(what: str, address: str, token: str, outstanding: int, clo
 async def main(what: str, address: str, token: str, outstanding: str, seconds: str, warm_s: str) -> dict[str, Any]:
     """Run one load and return its results."""
     gc.freeze()
-    clock = Clock(float(seconds), float(warm_s))
+    clock = Window(float(seconds), float(warm_s))
     load = load_http if what in ("http", "gateway") else load_stream
     await load(what, address, token, int(outstanding), clock)
     return clock.figures()

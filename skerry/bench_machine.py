@@ -79,10 +79,10 @@ def loopback_floor() -> dict[str, float]:
     return _quantiles(taken)
 
 
-async def wait_until_quiet(share: float, patience_s: float) -> None:
+async def wait_until_quiet(share: float, timeout_s: float) -> None:
     """Wait up to `timeout_s` until other processes use less than `share` of the machine."""
-    for _ in range(int(patience_s / _SAMPLE_S)):
-        foreign = Foreign(())
+    for _ in range(int(timeout_s / _SAMPLE_S)):
+        foreign = OtherLoad(())
         await asyncio.sleep(_SAMPLE_S)
         if foreign.share() < share:
             return
@@ -99,7 +99,7 @@ def memory_mib(pids: Sequence[int]) -> float:
     return max(pages) * os.sysconf("SC_PAGE_SIZE") / (1 << 20)
 
 
-class Foreign:
+class OtherLoad:
     """Measure CPU time used by processes other than `pids` and this one."""
 
     def __init__(self, pids: Sequence[int]) -> None:

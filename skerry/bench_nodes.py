@@ -19,7 +19,7 @@ from agents.dialer import Dialer
 from agents.reporter import Reporter
 from cluster.aiohttp_network import AiohttpNetwork
 from cluster.clock import SystemClock
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from cluster.host import SystemHost
 from scheduler.commands import AllocationStatus
 from scheduler.model import Capacity
@@ -36,7 +36,7 @@ from scheduler.session import (
 )
 
 CAPACITY = Capacity(1 << 30, 1 << 46, 1 << 22)
-TELL_S = 0.25
+REPORT_INTERVAL_S = 0.25
 HEARTBEAT_S = 1.0
 
 
@@ -44,7 +44,7 @@ class Node:
     """One fake node. Implements the agent side of a session."""
 
     def __init__(self, name: str, config: dict[str, Any], network: AiohttpNetwork) -> None:
-        self.news = asyncio.Event()
+        self.wakeup = asyncio.Event()
         self.leased = asyncio.Event()
         self._name = name
         self._clock = SystemClock()
@@ -52,8 +52,8 @@ class Node:
         self._running: dict[tuple[str, int], None] = {}
         self._known_index = self._beats = 0
         self._cluster_id = ""
-        self._tell_s = 0.0
-        self._dialer = Dialer(tuple(config["replicas"]), config["token"], self, _Silent(), SystemDice(), network)
+        self._next_report_s = 0.0
+        self._dialer = Dialer(tuple(config["replicas"]), config["token"], self, _NullTracer(), SystemRng(), network)
 
     async def run(self) -> None:
         """Keep a session until cancelled."""
@@ -72,59 +72,59 @@ class Node:
             takes_changes=True,
         )  # fmt: skip
 
-    def accepted(self, answer: SessionAccepted) -> None:
+    def on_accepted(self, response: SessionAccepted) -> None:
         """Record the cluster ID and start reporting."""
-        self._cluster_id = answer.cluster_id
-        self._reporter.session_began()
-        self.news.set()
+        self._cluster_id = response.cluster_id
+        self._reporter.session_started()
+        self.wakeup.set()
 
     def next_heartbeat(self) -> Heartbeat:
         """Build the next heartbeat."""
         self._beats += 1
         return Heartbeat(self._beats, {}, (0, 0))
 
-    def confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
+    def on_heartbeat_confirmed(self, message: HeartbeatConfirmed, sent_ns: int) -> None:
         """Record that the lease was renewed."""
         self._dialer.confirmed()
         if message.lease_ms:
             self.leased.set()
 
-    def desired(self, wanted: Desired) -> None:
+    def on_desired(self, desired: Desired) -> None:
         """Report new assignments as running."""
-        self._known_index = max(self._known_index, wanted.index)
-        for item in wanted.assignments:
+        self._known_index = max(self._known_index, desired.index)
+        for item in desired.assignments:
             key = (item.allocation, item.epoch)
             if key not in self._running:
                 self._running[key] = None
                 self._reporter.add(AllocationStatus(*key, len(self._running), "running", 1, "", None))
-                self.news.set()
+                self.wakeup.set()
 
     def next_status(self, now_s: float) -> Status | None:
         """Return the next batch of reports, if one is due."""
-        if now_s < self._tell_s:
+        if now_s < self._next_report_s:
             return None
         status = self._reporter.next(now_s, known_index=self._known_index, unknown=())
         if status is not None:
-            self._tell_s = now_s + TELL_S
+            self._next_report_s = now_s + REPORT_INTERVAL_S
         return status
 
     def status_due_in(self, now_s: float) -> float | None:
         """Return the seconds until the next report is due."""
-        if self._reporter.outstanding and now_s < self._tell_s:
-            return self._tell_s - now_s
+        if self._reporter.outstanding and now_s < self._next_report_s:
+            return self._next_report_s - now_s
         return self._reporter.due_in(now_s)
 
-    def status_committed(self, number: int, index: int) -> None:
+    def on_status_committed(self, number: int, index: int) -> None:
         """Record that a batch of reports was committed."""
         self._reporter.committed(number)
-        self.news.set()
+        self.wakeup.set()
 
     async def logs(self, request: LogsRequest) -> LogsReply:
         """Return empty logs."""
         return LogsReply(request.id, (), request.cursor, True, "")
 
 
-class _Silent:
+class _NullTracer:
     """A tracer that records nothing."""
 
     heartbeat_sample = 0
@@ -147,7 +147,7 @@ async def run(config: dict[str, Any]) -> None:
     nodes = [Node(f"node-{number}", config, network) for number in range(config["nodes"])]
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    SystemHost().settle()
+    SystemHost().startup_complete()
     async with asyncio.TaskGroup() as group:
         sessions = [group.create_task(node.run()) for node in nodes]
         for node in nodes:

@@ -18,15 +18,15 @@ import numpy as np
 
 from scheduler import commands
 from scheduler.engine import utilisation
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.fragmentation import UsualWork
+from scheduler.engine.drafts import Planner
+from scheduler.engine.fragmentation import FragmentationModel
 from scheduler.engine.gpus import WHOLE
 from scheduler.engine.profiles import BUILT_IN, FRAGMENTATION
 from scheduler.engine.selectors import Int64s
 from scheduler.jobfile import resolve_object
 from scheduler.jobspec import REQUIRED
 from scheduler.model import GPU_LABEL, Capacity, Gpus, ResolvedJob
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.units import format_gpu
 from skerry.errors import UsageError
 from skerry.openb_lists import Lists, Task
@@ -121,8 +121,8 @@ class _Cluster:
     """A replica's state machine and planner, with commands applied directly instead of through Raft."""
 
     def __init__(self, lists: Lists, profile: str) -> None:
-        self._state = State()
-        self._planner = Drafter(self._state)
+        self._state = FSM()
+        self._planner = Planner(self._state)
         self._apply(commands.SetProfile("", profile, _NOW_MS))
         for number, node in enumerate(lists.nodes):
             capacity, gpus = Capacity(node.cpu_millicores, node.memory_mib << 20, _PIDS), Gpus(node.gpus, node.model)
@@ -134,19 +134,19 @@ class _Cluster:
         """Submit a task and return whether its placement was committed."""
         name = f"task-{self._state.index}"
         self._apply(commands.SubmitJob(_job(name, task), "submit", -1, _NOW_MS))
-        if placements := self._planner.draft(_NOW_MS).placements:
+        if placements := self._planner.plan(_NOW_MS).placements:
             self._apply(commands.Plan(placements, "n1", "", _NOW_MS))
-        if self._state.books.jobs.by_id[f"default/{name}"].live:
+        if self._state.store.jobs.by_id[f"default/{name}"].live:
             return True
         self._apply(commands.StopJob("default", name, "stop", _NOW_MS))
         return False
 
     def fragmented(self, tasks: list[Task]) -> float:
         """Return the idle GPU, in thousandths, that an average one of `tasks` cannot use. Models are ignored."""
-        world = self._state.world()
+        world = self._state.cluster_view()
         assert world.gpus is not None, "the node list has GPUs"
         counts = Counter((task.cpu_millicores, task.gpu_thousandths) for task in tasks)
-        usual = UsualWork([(*kind, count) for kind, count in counts.items()], world.gpus.shape[1])
+        usual = FragmentationModel([(*kind, count) for kind, count in counts.items()], world.gpus.shape[1])
         return utilisation.fragmented(usual, world.capacity[0] - world.used[0], world.gpus)
 
     def _apply(self, command: commands.Command) -> None:

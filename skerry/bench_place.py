@@ -18,16 +18,16 @@ from typing import Any, Final
 import numpy as np
 import structlog
 
-from cluster.host import tame_collector
+from cluster.host import tune_gc
 from scheduler import commands
 from scheduler.commands import Placement, Plan
 from scheduler.engine import place
 from scheduler.model import Exit, ExitReason, ResolvedJob
-from scheduler.placer import Drafted, Key, Placer
+from scheduler.placer import PlannerResult, Key, Worker
 from scheduler.placing import StateEngine
 from scheduler.proposals import Applied
 from scheduler.replica import SWITCH_INTERVAL_S
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.views import request_for
 from skerry import bench_machine
 from skerry.bench_place_world import NOW_MS, Load, cluster, crowded, gangs, mixed, on_gpus, one_class, ruled
@@ -35,7 +35,7 @@ from skerry.bench_place_world import NOW_MS, Load, cluster, crowded, gangs, mixe
 WAVES: Final = 100
 SCANS: Final = 100
 """Number of uncached placement decisions made for comparison."""
-PATIENCE_S: Final = 600.0
+TIMEOUT_S: Final = 600.0
 PROFILES: Final = {"binpack": 0, "balanced": 0, "fragmentation": 8}
 """Profiles that are compared with the default, and the GPUs per node for each."""
 
@@ -53,10 +53,10 @@ class Stopwatch:
         self.calls: list[tuple[float, int]] = []
         self.evictions: list[tuple[float, int]] = []
 
-    def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Drafted:
+    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> PlannerResult:
         """Plan with the wrapped engine and record the CPU time."""
         began = time.thread_time()
-        drafted = self._engine.draft(limit=limit, in_flight=in_flight, skip=skip)
+        drafted = self._engine.plan(limit=limit, in_flight=in_flight, skip=skip)
         took_s = time.thread_time() - began
         if drafted.placements:
             self.calls.append((took_s, len(drafted.placements)))
@@ -77,14 +77,14 @@ class Bench:
     """One state machine with its own planning engine."""
 
     def __init__(self, nodes: int, profile: str, gpus: int) -> None:
-        self.state = State()
+        self.state = FSM()
         self.watch = Stopwatch(
             StateEngine(
                 "n1",
                 self.state,
                 absent=lambda: (),
-                takes=lambda _: True,
-                regime=lambda: None,
+                is_responsible=lambda _: True,
+                ownership=lambda: None,
                 fresh=lambda: True,
                 wall_ms=lambda: NOW_MS,
             )
@@ -100,7 +100,7 @@ class Bench:
 
     async def fill(self, waves: Iterable[Sequence[ResolvedJob]]) -> None:
         """Submit each wave and wait until all of it is placed."""
-        placer = Placer(
+        placer = Worker(
             node="n1", engine=self.watch, propose=self._commit, now_s=time.thread_time, wall_ms=lambda: NOW_MS,
             log=structlog.get_logger(),
         )  # fmt: skip
@@ -112,7 +112,7 @@ class Bench:
                     self.apply(commands.SubmitJob(job, f"w{number}", -1, NOW_MS))
                 self._settled.clear()
                 placer.wake()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     await self._settled.wait()
         finally:
             loop.cancel()
@@ -124,7 +124,7 @@ class Bench:
         for placement in plan.placements:
             for allocation, epoch in placement.victims or ():
                 self._exit(placement.node, allocation, epoch)
-        if not any(job in self.state.books.jobs.waiting for job in self._wanted):
+        if not any(job in self.state.store.jobs.pending for job in self._wanted):
             self._settled.set()
         return Applied(self.state.index, 1, result)
 
@@ -191,17 +191,17 @@ def _measure(nodes: int, allocations: int, classes: int) -> dict[str, float]:
 def _filled(nodes: int, load: Load, profile: str = "spread", gpus: int = 0) -> Bench:
     async def fill() -> Bench:
         bench = Bench(nodes, profile, gpus)
-        tame_collector()  # as a replica does
+        tune_gc()  # as a replica does
         await bench.fill(load)
         return bench
 
     return asyncio.run(fill())
 
 
-def _scans_per_s(state: State) -> float:
+def _scans_per_s(state: FSM) -> float:
     """Measure decisions per second without caching, when every node is filtered and scored each time."""
-    jobs = list(state.books.jobs)[:SCANS]
-    world = state.world()
+    jobs = list(state.store.jobs)[:SCANS]
+    world = state.cluster_view()
     began = time.thread_time()
     for number in range(SCANS):
         place(world, request_for(jobs[number % len(jobs)], world.resources))

@@ -27,8 +27,8 @@ LICENCES: Final = "example.com/licence"
 
 def cluster(nodes: int, gpus: int = 0) -> Iterator[commands.Command]:
     """Register nodes of three sizes with `gpus` GPUs each. 90 % have SSDs and 2 % are tainted."""
-    dice = np.random.default_rng(SEED)
-    for number, size in enumerate(dice.choice([64, 96, 128], nodes).tolist()):
+    rng = np.random.default_rng(SEED)
+    for number, size in enumerate(rng.choice([64, 96, 128], nodes).tolist()):
         labels = {"zone": f"z{number % ZONES}", "rack": f"r{number % RACKS}"}
         if number % 10:
             labels["disk"] = "ssd"
@@ -43,12 +43,12 @@ def cluster(nodes: int, gpus: int = 0) -> Iterator[commands.Command]:
 
 def mixed(allocations: int, classes: int, waves: int) -> Load:
     """Services that grow: each wave adds allocations whose classes are drawn by Zipf's law."""
-    dice = np.random.default_rng(SEED)
-    jobs = [_distinct(number, dice) for number in range(classes)]
+    rng = np.random.default_rng(SEED)
+    jobs = [_distinct(number, rng) for number in range(classes)]
     shares = 1 / np.arange(1, classes + 1)
     for number in range(waves):
         size = allocations * (number + 1) // waves - allocations * number // waves
-        more = dice.multinomial(size, shares / shares.sum()).tolist()
+        more = rng.multinomial(size, shares / shares.sum()).tolist()
         jobs = [replace(job, replicas=job.replicas + count) for job, count in zip(jobs, more, strict=True)]
         yield [job for job, count in zip(jobs, more, strict=True) if count]
 
@@ -90,10 +90,10 @@ def crowded(nodes: int, allocations: int) -> Load:
     yield [_job("important", allocations, cpu="15", priority=100)]
 
 
-def _distinct(number: int, dice: np.random.Generator) -> ResolvedJob:
+def _distinct(number: int, rng: np.random.Generator) -> ResolvedJob:
     """Build a job with a unique resource request: random CPU and memory, plus a small offset."""
-    cpu = int(dice.choice([250, 500, 1000, 1500])) + number % 100
-    memory = int(dice.choice([512, 1024, 2048, 4096])) + number // 100
+    cpu = int(rng.choice([250, 500, 1000, 1500])) + number % 100
+    memory = int(rng.choice([512, 1024, 2048, 4096])) + number // 100
     fields: dict[str, Any] = {"nodeSelector": {"disk": "ssd"}} if number % 4 == 0 else {}
     return _job(f"class-{number}", 0, cpu=f"{cpu}m", memory=f"{memory}Mi", **fields)
 

@@ -21,14 +21,14 @@ from typing import Any
 from msgspec import Struct
 
 from raft.counters import BOUNDS_NS
-from skerry.bench_cluster import ELECTION_TIMEOUT_MS, Cluster, LoadFailed, Strike
-from skerry.bench_machine import Foreign, cpu_s, disk_floor, environment, loopback_floor, memory_mib, wait_until_quiet
+from skerry.bench_cluster import ELECTION_TIMEOUT_MS, Cluster, LoadFailed, LeaderFault
+from skerry.bench_machine import OtherLoad, cpu_s, disk_floor, environment, loopback_floor, memory_mib, wait_until_quiet
 from skerry.peers.etcd import Etcd
 from skerry.peers.pysyncobj import PySyncObj
 
 WARM_S = 0.5
 DISK_S = 0.5
-QUIET_SHARE, QUIET_PATIENCE_S = 0.25, 10.0
+QUIET_SHARE, QUIET_TIMEOUT_S = 0.25, 10.0
 HTTP_OUTSTANDING = 64
 LOSSES_MAX = 10
 CPU = "cpu_s_per_1000"
@@ -65,10 +65,10 @@ async def run_bench(
     conditions: list[Figures] = []
     with tempfile.TemporaryDirectory(prefix="skerry-bench-") as place:
         for run in range(runs):
-            await wait_until_quiet(QUIET_SHARE, QUIET_PATIENCE_S)
+            await wait_until_quiet(QUIET_SHARE, QUIET_TIMEOUT_S)
             directory, load = Path(place) / f"run{run}", os.getloadavg()[0]
             figures, foreign = await _floors(directory), [0.0]
-            for measure in (_ours, _etcd, _pysyncobj):
+            for measure in (_skerry, _etcd, _pysyncobj):
                 found = await measure(directory, seconds, depths, peers)
                 foreign.append(found.pop("foreign", 0.0))
                 figures |= found
@@ -109,30 +109,30 @@ async def _floors(directory: Path) -> Figures:
     }
 
 
-async def _ours(directory: Path, seconds: float, depths: list[int], _: Peers) -> Figures:
+async def _skerry(directory: Path, seconds: float, depths: list[int], _: Peers) -> Figures:
     """Measure Skerry at each depth: inside the leader, over a stream and over HTTP."""
     figures: Figures = {}
     async with Cluster(directory / "skerry") as cluster:
-        foreign = Foreign(cluster.pids)
+        foreign = OtherLoad(cluster.pids)
         for depth in depths:
-            figures |= await _led(cluster, partial(_inside, cluster, depth, seconds))
+            figures |= await _at_leader(cluster, partial(_inside, cluster, depth, seconds))
         loads = [("put", "stream", depth) for depth in depths]
         loads += [("http", "http", HTTP_OUTSTANDING), ("get", "reads", HTTP_OUTSTANDING)]
         for what, way, depth in loads:
-            figures |= _named(way, depth, await _led(cluster, partial(_client, cluster, what, depth, seconds)))
+            figures |= _named(way, depth, await _at_leader(cluster, partial(_client, cluster, what, depth, seconds)))
         return figures | {"memory_mib": memory_mib(cluster.pids), "foreign": foreign.share()}
 
 
-async def _led(cluster: Cluster, load: Callable[[str], Awaitable[Figures]]) -> Figures:
+async def _at_leader(cluster: Cluster, load: Callable[[str], Awaitable[Figures]]) -> Figures:
     """Run a load at the leader."""
 
     async def at_leader() -> Figures:
         return await load(await cluster.leader())
 
-    return await _whole(at_leader)
+    return await _with_retries(at_leader)
 
 
-async def _whole(load: Callable[[], Awaitable[Figures]]) -> Figures:
+async def _with_retries(load: Callable[[], Awaitable[Figures]]) -> Figures:
     """Run a load, and repeat it if the leader changes meanwhile, which can happen on a busy machine."""
     for _ in range(LOSSES_MAX):
         try:
@@ -143,8 +143,8 @@ async def _whole(load: Callable[[], Awaitable[Figures]]) -> Figures:
 
 
 async def _inside(cluster: Cluster, depth: int, seconds: float, leader: str) -> Figures:
-    asked = cluster.processes[leader].answer("load", outstanding=depth, seconds=seconds, warm_s=WARM_S)
-    load = await _costed(cluster.pids, seconds, asked)
+    asked = cluster.processes[leader].call("load", outstanding=depth, seconds=seconds, warm_s=WARM_S)
+    load = await _with_cpu_cost(cluster.pids, seconds, asked)
     return {
         f"commits_per_s_{depth}": load["per_s"],
         **{f"{name}_{depth}": load[name] for name in ("p50_ms", "p99_ms", "writes_per_s", CPU)},
@@ -155,10 +155,10 @@ async def _inside(cluster: Cluster, depth: int, seconds: float, leader: str) -> 
 
 async def _client(cluster: Cluster, what: str, depth: int, seconds: float, leader: str) -> Figures:
     load = client_load(what, cluster.apis[leader], cluster.token, depth, seconds)
-    return await _costed(cluster.pids, seconds, load)
+    return await _with_cpu_cost(cluster.pids, seconds, load)
 
 
-async def _costed(pids: Sequence[int], seconds: float, load: Awaitable[dict[str, Any]]) -> dict[str, Any]:
+async def _with_cpu_cost(pids: Sequence[int], seconds: float, load: Awaitable[dict[str, Any]]) -> dict[str, Any]:
     """Run a load and add its CPU cost per 1,000 calls, assuming that the warm-up ran at the same rate."""
     begun_s = cpu_s(pids)
     figures = await load
@@ -172,12 +172,12 @@ async def _etcd(directory: Path, seconds: float, depths: list[int], peers: Peers
     figures: Figures = {}
     async with Etcd(directory / "etcd", peers.etcd) as etcd:
         leader = await etcd.leader()
-        foreign = Foreign(etcd.pids)
+        foreign = OtherLoad(etcd.pids)
         loads = [("etcd", depth, etcd.load("put", depth, seconds, WARM_S)) for depth in depths]
         loads.append(("etcd_reads", HTTP_OUTSTANDING, etcd.load("get", HTTP_OUTSTANDING, seconds, WARM_S)))
         gateway = client_load("gateway", etcd.address(leader), "", HTTP_OUTSTANDING, seconds)
         for way, depth, load in (*loads, ("etcd_http", HTTP_OUTSTANDING, gateway)):
-            figures |= _named(way, depth, await _costed(etcd.pids, seconds, load))
+            figures |= _named(way, depth, await _with_cpu_cost(etcd.pids, seconds, load))
         return figures | {"etcd_memory_mib": memory_mib(etcd.pids), "foreign": foreign.share()}
 
 
@@ -191,7 +191,7 @@ async def _pysyncobj(directory: Path, seconds: float, depths: list[int], peers: 
         async with PySyncObj(directory / "pysyncobj", installed) as cluster:
             return await cluster.load(depth, seconds, WARM_S)
 
-    return _named("pysyncobj", depth, await _whole(load))
+    return _named("pysyncobj", depth, await _with_retries(load))
 
 
 async def client_load(what: str, address: str, token: str, outstanding: int, seconds: float) -> dict[str, float]:
@@ -200,9 +200,9 @@ async def client_load(what: str, address: str, token: str, outstanding: int, sec
         sys.executable, "-m", "skerry.bench_load", what, address, token, str(outstanding), str(seconds), str(WARM_S),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    answer, said = await process.communicate()
+    answer, stderr = await process.communicate()
     if process.returncode:
-        raise LoadFailed(f"{what} by a client: {said.decode(errors='replace').strip().rpartition(chr(10))[2][:300]}")
+        raise LoadFailed(f"{what} by a client: {stderr.decode(errors='replace').strip().rpartition(chr(10))[2][:300]}")
     figures: dict[str, float] = json.loads(answer)
     return figures
 
@@ -217,13 +217,17 @@ def _named(way: str, depth: int, load: dict[str, float]) -> Figures:
 async def _failovers(place: Path, strikes: int, peers: Peers) -> dict[str, list[float]]:
     """Return the milliseconds from each leader fault to the next acknowledged write, per system and fault."""
     taken: dict[str, list[float]] = {}
-    for strike, figure in ((Strike.KILL, "failover"), (Strike.CUT, "cut_failover"), (Strike.STOP, "stop_gap")):
-        relayed = strike is Strike.CUT
+    for strike, figure in (
+        (LeaderFault.KILL, "failover"),
+        (LeaderFault.CUT, "cut_failover"),
+        (LeaderFault.STOP, "stop_gap"),
+    ):
+        relayed = strike is LeaderFault.CUT
         async with AsyncExitStack() as stack:
-            systems: dict[str, Cluster | Etcd] = {"": Cluster(place / figure, crossings=relayed)}
-            if peers.etcd is not None and strike is not Strike.STOP:
-                systems["etcd_"] = Etcd(place / f"{figure}-etcd", peers.etcd, crossings=relayed)
-                systems["etcd_tuned_"] = Etcd(place / f"{figure}-tuned", peers.etcd, timing=TUNED_MS, crossings=relayed)
+            systems: dict[str, Cluster | Etcd] = {"": Cluster(place / figure, relayed=relayed)}
+            if peers.etcd is not None and strike is not LeaderFault.STOP:
+                systems["etcd_"] = Etcd(place / f"{figure}-etcd", peers.etcd, relayed=relayed)
+                systems["etcd_tuned_"] = Etcd(place / f"{figure}-tuned", peers.etcd, timing=TUNED_MS, relayed=relayed)
             for system in systems.values():
                 await stack.enter_async_context(system)
             for _ in range(strikes):

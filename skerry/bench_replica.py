@@ -20,11 +20,11 @@ import uvloop
 
 from cluster.aiohttp_network import AiohttpNetwork
 from cluster.clock import SystemClock
-from cluster.dice import SystemDice
-from cluster.host import tame_collector
+from cluster.dice import SystemRng
+from cluster.host import tune_gc
 from cluster.trace import new_incarnation
 from cluster.trace_writer import file_tracer
-from cluster.transport import LinkIdentity, Links
+from cluster.transport import LinkIdentity, PeerTransport
 from raft.core import CoreConfig
 from raft.disk import RealDisk
 from raft.driver import Driver
@@ -36,7 +36,7 @@ from skerry.bench_values import Values, write
 
 VALUE_BYTES = 100
 KEYS = 10_000
-HAND_OVER_S = 1.0
+TRANSFER_TIMEOUT_S = 1.0
 CLUSTER = "bench"
 SWITCH_INTERVAL_S = 0.0005
 PROBE_PAUSE_S = 0.002
@@ -49,22 +49,22 @@ class BenchReplica:
 
     def __init__(self, config: dict[str, Any]) -> None:
         self._listen: dict[str, str] = config["listen"]
-        dice, self.clock = SystemDice(), SystemClock()
+        rng, self.clock = SystemRng(), SystemClock()
         self._values = Values()
-        self._ending = asyncio.Event()
+        self._stopping = asyncio.Event()
         self._network = AiohttpNetwork()
-        store = LogStore.open(RealDisk(Path(config["dir"])), node_id=config["id"], cluster_name=CLUSTER, dice=dice)
-        self.links = Links(
+        store = LogStore.open(RealDisk(Path(config["dir"])), node_id=config["id"], cluster_name=CLUSTER, rng=rng)
+        self.links = PeerTransport(
             identity=LinkIdentity(config["id"], store.store_id, CLUSTER, lambda: self.driver.status().cluster_id),
             peers=config["peers"],
             token=config["token"],
-            tracer=file_tracer(config["id"], None, self.clock, incarnation=new_incarnation(dice)),
+            tracer=file_tracer(config["id"], None, self.clock, incarnation=new_incarnation(rng)),
             clock=self.clock,
-            dice=dice,
+            rng=rng,
             deliver=lambda sender, message, store: self.driver.receive(sender, message, store),
             serve=self._serve,
             network=self._network,
-            gone=lambda peer: self.driver.peer_gone(peer),
+            on_peer_down=lambda peer: self.driver.peer_gone(peer),
         )
         self.driver = Driver(
             config=CoreConfig(
@@ -76,9 +76,9 @@ class BenchReplica:
             store=store,
             transport=self.links,
             clock=self.clock,
-            dice=dice,
+            rng=rng,
             machine=self._values,
-            observer=_Silent(),
+            observer=_NullObserver(),
         )
         self._api = BenchApi(config["id"], self.driver, self._values, config["token"])
         self.driver.on_role.append(lambda _: self._api.streams.leader_changed())
@@ -90,31 +90,31 @@ class BenchReplica:
 
     async def run(self) -> None:
         """Serve until standard input closes or SIGTERM arrives. On SIGTERM a leader first transfers leadership."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._ending.set)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
         listen, streams = self._network.listen, self._api.streams
         listeners = [
             await listen(self._listen["links"], sockets=self.links.sockets(), key="bench"),
             await listen(self._listen["api"], api=self._api.http, sockets=streams.sockets(), key="bench"),
         ]
-        tame_collector()
+        tune_gc()
         parts = [asyncio.ensure_future(self.links.run()), asyncio.ensure_future(self.driver.run())]
-        ends = [asyncio.ensure_future(self._serve_commands()), asyncio.ensure_future(self._ending.wait())]
+        ends = [asyncio.ensure_future(self._serve_commands()), asyncio.ensure_future(self._stopping.wait())]
         await asyncio.wait([*parts, *ends], return_when=asyncio.FIRST_COMPLETED)
         for part in parts:
             if part.done():
                 part.result()
-        if self._ending.is_set() and self.driver.core.role is Role.LEADER:
-            await self._hand_over()
+        if self._stopping.is_set() and self.driver.core.role is Role.LEADER:
+            await self._transfer_leadership()
         streams.close()
         await self.driver.stop()
         await self.links.close()
         for listener in listeners:
             await listener.close()
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         try:
-            async with asyncio.timeout(HAND_OVER_S):
-                await self.driver.hand_over()
+            async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+                await self.driver.transfer_leadership()
         except (SkerryError, TimeoutError) as error:
             print(f"nobody took the leadership over: {error}", file=sys.stderr)
 
@@ -192,7 +192,7 @@ class BenchReplica:
                 return {"acknowledged_ns": self.clock.now_ns()}
 
 
-class _Silent:
+class _NullObserver:
     """An observer that records nothing."""
 
     def emit(self, kind: str, /, **fields: Any) -> None:

@@ -22,12 +22,12 @@ from skerry.bench_machine import cpu_s
 from skerry.bench_watched import Reading
 
 REPLICAS = ("n1", "n2", "n3")
-PATIENCE_S = 60.0
-LOOK_S = 0.1
+TIMEOUT_S = 60.0
+POLL_S = 0.1
 _T = TypeVar("_T")
 
 
-class Stand:
+class Cluster:
     """The benchmark's cluster, as an async context manager. It is ready once every node has a lease and a shard owner.
 
     Args:
@@ -58,24 +58,24 @@ class Stand:
                 await self._start(
                     name, "skerry.bench_watched", str(self._readings(name)), *self._flags, env=self._settings(name)
                 )
-            await self.until(self._is_whole)
+            await self.until(self._all_joined)
             nodes = {"replicas": list(self._links.values()), "token": self._token, "nodes": self._nodes}
             await self._start("nodes", "skerry.bench_nodes", json.dumps(nodes))
-            async with asyncio.timeout(PATIENCE_S):
-                said = self._processes["nodes"].stdout
-                assert said is not None, "its output is a pipe"
-                if await said.readline() != b"ready\n":
-                    raise RuntimeError(self._said("nodes"))
-            await self.until(self._is_shared)
+            async with asyncio.timeout(TIMEOUT_S):
+                stdout = self._processes["nodes"].stdout
+                assert stdout is not None, "its output is a pipe"
+                if await stdout.readline() != b"ready\n":
+                    raise RuntimeError(self._exit_message("nodes"))
+            await self.until(self._is_sharded)
         except BaseException:
-            await self._end()
+            await self._stop()
             raise
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._end()
+        await self._stop()
 
     async def leader(self) -> str:
         """Return the leader's name."""
@@ -88,11 +88,11 @@ class Stand:
 
     async def until(self, probe: Callable[[], Awaitable[_T | None]]) -> _T:
         """Poll `probe` until it returns a value. Raises TimeoutError."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 if (found := await probe()) is not None:
                     return found
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
 
     async def kill(self, name: str) -> None:
         """SIGKILL."""
@@ -123,7 +123,7 @@ class Stand:
             found.update({each.labels["outcome"]: int(each.value) for each in families["skerry_placements"].samples})
         return found
 
-    def _said(self, name: str) -> str:
+    def _exit_message(self, name: str) -> str:
         """Describe an early exit with the end of the process's log."""
         return f"{name} ended early:\n{(self._directory / f'{name}.log').read_text(encoding='utf-8')[-2000:]}"
 
@@ -165,21 +165,21 @@ class Stand:
                 return dict(status)
         return None
 
-    async def _is_whole(self) -> bool | None:
+    async def _all_joined(self) -> bool | None:
         """Return True once all replicas have joined, else None."""
         for name, process in self._processes.items():
             if process.returncode is not None:
-                raise RuntimeError(self._said(name))
+                raise RuntimeError(self._exit_message(name))
         status = await self._status()
         return None if status is None or status["survives"] < 1 else True
 
-    async def _is_shared(self) -> bool | None:
+    async def _is_sharded(self) -> bool | None:
         """Return True once the expected number of replicas own nodes, else None."""
         status = await self._status()
         owners = {node["owner"] for node in status["nodes"]} if status is not None else set()
         return True if len(owners) == min(self._owners, self._nodes) else None
 
-    async def _end(self) -> None:
+    async def _stop(self) -> None:
         await self.http.close()
         for name, process in reversed(self._processes.items()):
             if process.returncode is None:

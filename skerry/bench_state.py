@@ -11,11 +11,11 @@ import threading
 import time
 from typing import Any
 
-from cluster.host import tame_collector
+from cluster.host import tune_gc
 from scheduler import commands
 from scheduler.model import Capacity, Limits, ResolvedJob, RestartPolicy, Workload
 from scheduler.replica import SWITCH_INTERVAL_S
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.paged import Objects
 
 NOW_MS = 1_000_000
@@ -26,16 +26,16 @@ def run_bench(*, allocations: int, nodes: int, jobs: int, runs: int) -> dict[str
     """Build one state of the given size and return the medians of `runs` measurements."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     state = build(allocations, nodes, jobs)
-    tame_collector()  # as a replica does
+    tune_gc()  # as a replica does
     found = [measure(state) for _ in range(runs)]
     medians = {key: statistics.median(one[key] for one in found) for key in found[0]}
     worst = {f"{key}_max": max(one[key] for one in found) for key in ("freeze_ms", "apply_beside_ms")}
     return {"allocations": allocations, "nodes": nodes, "jobs": jobs, "runs": runs, **medians, **worst}
 
 
-def build(allocations: int, nodes: int, jobs: int) -> State:
+def build(allocations: int, nodes: int, jobs: int) -> FSM:
     """Build a state with `allocations` running allocations, distributed round robin over the nodes."""
-    state = State()
+    state = FSM()
     for number in range(nodes):
         capacity = Capacity(1 << 30, 1 << 50, 1 << 30)
         _apply(state, commands.RegisterNode(f"n{number}", "i1", "b1", capacity, "full", "", f"10.0.0.{number}", NOW_MS))
@@ -50,7 +50,7 @@ def build(allocations: int, nodes: int, jobs: int) -> State:
     return state
 
 
-def _run(state: State, names: list[str], node: str) -> None:
+def _run(state: FSM, names: list[str], node: str) -> None:
     placements = tuple(commands.Placement(name, 1, 1, node, 1) for name in names)
     _apply(state, commands.Plan(placements, "n1", "bench", NOW_MS))
     epoch = state.index
@@ -61,7 +61,7 @@ def _run(state: State, names: list[str], node: str) -> None:
     _apply(state, commands.ReportStatus(node, "i1", reports, NOW_MS))
 
 
-def measure(state: State) -> dict[str, float]:
+def measure(state: FSM) -> dict[str, float]:
     """Run one measurement. Figures are in milliseconds unless their name says otherwise."""
     _touch_everything(state)
     started = time.perf_counter()
@@ -74,7 +74,7 @@ def measure(state: State) -> dict[str, float]:
     holds = _apply_beside(state, writer)
     writer.join()
     write_s = time.perf_counter() - began
-    again = State()
+    again = FSM()
     began = time.perf_counter()
     again.restore(frozen.index, frozen.term, chunks)
     restore_s = time.perf_counter() - began
@@ -91,10 +91,10 @@ def measure(state: State) -> dict[str, float]:
     }
 
 
-def _apply_beside(state: State, writer: threading.Thread) -> list[float]:
+def _apply_beside(state: FSM, writer: threading.Thread) -> list[float]:
     """Cordon and uncordon nodes while the snapshot is written. Return each command's latency, including GIL waits."""
     holds = [0.0]
-    count = len(state.books.nodes)
+    count = len(state.store.nodes)
     while writer.is_alive():
         number = len(holds)
         word = "cordoned" if (number // count) % 2 == 0 else "ready"
@@ -105,13 +105,13 @@ def _apply_beside(state: State, writer: threading.Thread) -> list[float]:
     return holds
 
 
-def _touch_everything(state: State) -> None:
+def _touch_everything(state: FSM) -> None:
     """Write to every page, so that none is cached from an earlier snapshot."""
-    for table in (state.books.attempts.table, state.books.nodes.table):
+    for table in (state.store.attempts.table, state.store.nodes.table):
         for column in table.columns.values():
             for row in range(0, table.rows, 4096):
                 column[row] = column[row]
-    sides: tuple[Objects[Any], ...] = (state.books.attempts.cgroups, state.books.jobs.rows, state.books.nodes.entries)
+    sides: tuple[Objects[Any], ...] = (state.store.attempts.cgroups, state.store.jobs.rows, state.store.nodes.entries)
     for objects in sides:
         for number in [number for number, _ in objects.items()][::256]:
             objects[number] = objects[number]
@@ -124,7 +124,7 @@ def _workload(number: int) -> Workload:
     )  # fmt: skip
 
 
-def _apply(state: State, command: commands.Command) -> None:
+def _apply(state: FSM, command: commands.Command) -> None:
     state.apply(state.index + 1, 1, commands.encode(command))
 
 

@@ -23,8 +23,8 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
-from skerry.bench_machine import Foreign, machine
-from skerry.bench_stand import REPLICAS, Stand
+from skerry.bench_machine import OtherLoad, machine
+from skerry.bench_stand import REPLICAS, Cluster
 from skerry.bench_watched import Reading
 
 SIZE_MAX: Final = 50
@@ -55,7 +55,7 @@ class Submitted:
         self.size = size
         self.acknowledged = False
         self.placed_s: list[float] = []
-        self.whole = asyncio.Event()
+        self.all_placed = asyncio.Event()
 
 
 class _Change(Struct):
@@ -67,14 +67,14 @@ class _Change(Struct):
     job: str = ""
 
 
-class Driver:
+class LoadGenerator:
     """Submit jobs whose names start with `name`, and record when they are placed."""
 
-    def __init__(self, stand: Stand, name: str) -> None:
+    def __init__(self, cluster: Cluster, name: str) -> None:
         self.jobs: dict[str, Submitted] = {}
-        self._stand = stand
+        self._cluster = cluster
         self._name = name
-        self._dice = Random(name)  # noqa: S311  sizes and pauses, no secrets
+        self._rng = Random(name)  # noqa: S311  sizes and pauses, no secrets
         self._decoder = msgspec.json.Decoder(_Change)
         self._number = 0
 
@@ -89,28 +89,28 @@ class Driver:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _follow(self, replica: str) -> None:
-        async with self._stand.http.get(self._stand.apis[replica] + "/v1/events", timeout=_ENDLESS) as answer:
+        async with self._cluster.http.get(self._cluster.apis[replica] + "/v1/events", timeout=_ENDLESS) as answer:
             async for line in answer.content:
                 change = self._decoder.decode(line)
                 assert change.k != "dropped", "this process reads too slowly"
                 if change.do == "bind" and (job := self.jobs.get(change.job)) is not None:
                     job.placed_s.append(time.monotonic())
                     if len(job.placed_s) >= job.size:
-                        job.whole.set()
+                        job.all_placed.set()
 
     async def submit(self, due_s: float, job_file: Mapping[str, Any] | None = None) -> Submitted:
         """Submit one job, retrying until a replica acknowledges it or `LATE_S` has passed."""
         self._number += 1
-        name, size = f"{self._name}-{self._number}", self._dice.randint(1, SIZE_MAX)
+        name, size = f"{self._name}-{self._number}", self._rng.randint(1, SIZE_MAX)
         job = self.jobs[f"default/{name}"] = Submitted(due_s, size)
         wanted = {**(job_file or _JOB), "name": name, "replicas": size}
         body = msgspec.json.encode({"job": wanted, "request_id": name})
         turn = self._number
         while time.monotonic() < due_s + LATE_S:
             turn += 1
-            url = self._stand.apis[REPLICAS[turn % len(REPLICAS)]] + "/v1/jobs"
+            url = self._cluster.apis[REPLICAS[turn % len(REPLICAS)]] + "/v1/jobs"
             try:
-                async with self._stand.http.post(url, data=body, headers=_JSON) as answer:
+                async with self._cluster.http.post(url, data=body, headers=_JSON) as answer:
                     await answer.read()
                     if answer.status < 300:
                         job.acknowledged = True
@@ -121,7 +121,7 @@ class Driver:
             await asyncio.sleep(RETRY_S)
         return job
 
-    async def clog(self, count: int) -> None:
+    async def submit_blockers(self, count: int) -> None:
         """Submit `count` jobs so large that one fits on each node and the rest stay pending."""
         left = iter(range(count))
 
@@ -134,7 +134,7 @@ class Driver:
             for _ in range(CLOG_CALLERS):
                 group.create_task(caller())
 
-    async def press(self, callers: int, seconds: float) -> None:
+    async def closed_loop(self, callers: int, seconds: float) -> None:
         """A closed load: each caller submits the next job once all of its last one is placed."""
         end_s = time.monotonic() + seconds
 
@@ -143,21 +143,21 @@ class Driver:
                 job = await self.submit(now_s)
                 with suppress(TimeoutError):  # then it counts as not placed
                     async with asyncio.timeout(LATE_S):
-                        await job.whole.wait()
+                        await job.all_placed.wait()
 
         async with asyncio.TaskGroup() as group:
             for _ in range(callers):
                 group.create_task(caller())
 
-    async def offer(self, per_s: float, seconds: float) -> None:
+    async def open_loop(self, per_s: float, seconds: float) -> None:
         """Submit Poisson arrivals at `per_s` placements a second. Return when all are placed or late."""
         due_s = time.monotonic()
         end_s = due_s + seconds
         async with asyncio.TaskGroup() as group:
-            while (due_s := due_s + self._dice.expovariate(per_s / SIZE_MEAN)) < end_s:
+            while (due_s := due_s + self._rng.expovariate(per_s / SIZE_MEAN)) < end_s:
                 await asyncio.sleep(due_s - time.monotonic())
                 group.create_task(self.submit(due_s))
-        waiting = [asyncio.create_task(job.whole.wait()) for job in self.jobs.values()]
+        waiting = [asyncio.create_task(job.all_placed.wait()) for job in self.jobs.values()]
         _, late = await asyncio.wait(waiting, timeout=max(0.0, end_s + LATE_S - time.monotonic()))
         for task in late:
             task.cancel()
@@ -189,16 +189,22 @@ async def run_bench(
     shards = {}
     for count in owners:
         say(f"{count} of 3 replicas place: {per_s:g} placements a second, then {callers} jobs waiting")
-        async with _stand(count, nodes, stuck) as stand:
-            offered = await _measured(stand, "open", lambda driver: driver.offer(per_s, WARM_S + seconds), seconds)
-            closed = await _measured(stand, "closed", lambda driver: driver.press(callers, WARM_S + seconds), seconds)
+        async with _cluster(count, nodes, stuck) as cluster:
+            offered = await _measured(
+                cluster, "open", lambda driver: driver.open_loop(per_s, WARM_S + seconds), seconds
+            )
+            closed = await _measured(
+                cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
+            )
         shards[str(count)] = {"closed": closed, "open": offered}
     say(f"{per_s:g} placements a second, and the leader is killed")
-    async with _stand(owners[-1], nodes, stuck) as stand:
-        killed = await _killed(stand, per_s, seconds)
+    async with _cluster(owners[-1], nodes, stuck) as cluster:
+        killed = await _killed(cluster, per_s, seconds)
     say(f"{callers} jobs waiting, and every step of the event loops is timed")
-    async with _stand(owners[-1], nodes, stuck, steps=True) as stand:
-        timed = await _measured(stand, "closed", lambda driver: driver.press(callers, WARM_S + seconds), seconds)
+    async with _cluster(owners[-1], nodes, stuck, steps=True) as cluster:
+        timed = await _measured(
+            cluster, "closed", lambda driver: driver.closed_loop(callers, WARM_S + seconds), seconds
+        )
     environment = {
         **machine(),
         "nodes": nodes,
@@ -211,28 +217,28 @@ async def run_bench(
 
 
 @asynccontextmanager
-async def _stand(owners: int, nodes: int, stuck: int, *, steps: bool = False) -> AsyncIterator[Stand]:
+async def _cluster(owners: int, nodes: int, stuck: int, *, steps: bool = False) -> AsyncIterator[Cluster]:
     with TemporaryDirectory(prefix="skerry-bench-") as place:
-        async with Stand(Path(place), owners=owners, nodes=nodes, steps=steps) as stand:
-            await Driver(stand, "stuck").clog(stuck)
-            yield stand
+        async with Cluster(Path(place), owners=owners, nodes=nodes, steps=steps) as cluster:
+            await LoadGenerator(cluster, "stuck").submit_blockers(stuck)
+            yield cluster
 
 
 async def _measured(
-    stand: Stand, name: str, load: Callable[[Driver], Awaitable[None]], seconds: float
+    cluster: Cluster, name: str, load: Callable[[LoadGenerator], Awaitable[None]], seconds: float
 ) -> dict[str, Any]:
     """Run one load. The warm-up counts only for CPU time, conflicts and rejections."""
-    leader, driver = await stand.leader(), Driver(stand, name)
-    before = await stand.outcomes()
+    leader, driver = await cluster.leader(), LoadGenerator(cluster, name)
+    before = await cluster.outcomes()
     async with driver.following(leader):
-        foreign, used, began_s = Foreign(stand.pids), stand.cpu_s(), time.monotonic() + WARM_S
+        foreign, used, began_s = OtherLoad(cluster.pids), cluster.cpu_s(), time.monotonic() + WARM_S
         await load(driver)
-        spent = stand.cpu_s()
+        spent = cluster.cpu_s()
     placed = sum(len(job.placed_s) for job in driver.jobs.values())
     return {
         **_figures(list(driver.jobs.values()), began_s, seconds),
-        **_conflicts(await stand.outcomes() - before),
-        **_held([stand.readings(name, began_s, began_s + seconds) for name in REPLICAS]),
+        **_conflicts(await cluster.outcomes() - before),
+        **_loop_latency([cluster.readings(name, began_s, began_s + seconds) for name in REPLICAS]),
         "cpu_ms_per_placement": {
             {leader: "leader"}.get(name, name): round(1e3 * (now - used[name]) / placed, 3)
             for name, now in spent.items()
@@ -263,7 +269,7 @@ def _conflicts(outcomes: Counter[str]) -> dict[str, float]:
     }
 
 
-def _held(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
+def _loop_latency(replicas: Sequence[Sequence[Reading]]) -> dict[str, float]:
     """Return the event loop latencies of the worst replica."""
     replicas = [readings for readings in replicas if readings]
     found = _tail("timer_late", [[late for each in readings for late in each.late_ms] for readings in replicas])
@@ -282,23 +288,23 @@ def _tail(name: str, replicas_ms: Sequence[Sequence[float]]) -> dict[str, float]
     }
 
 
-async def _killed(stand: Stand, per_s: float, seconds: float) -> dict[str, Any]:
+async def _killed(cluster: Cluster, per_s: float, seconds: float) -> dict[str, Any]:
     """Kill the leader halfway through an open-loop load, and observe from another replica."""
-    leader = await stand.leader()
+    leader = await cluster.leader()
     witness = next(name for name in REPLICAS if name != leader)
-    driver = Driver(stand, "killed")
+    driver = LoadGenerator(cluster, "killed")
     async with driver.following(witness), asyncio.TaskGroup() as group:
         began_s = time.monotonic()
-        group.create_task(driver.offer(per_s, seconds))
+        group.create_task(driver.open_loop(per_s, seconds))
         await asyncio.sleep(seconds / 2)
-        await stand.kill(leader)
+        await cluster.kill(leader)
     acknowledged = {name: job for name, job in driver.jobs.items() if job.acknowledged}
-    there = {job["job"]: job for job in (await stand.get(witness, "/v1/jobs"))["jobs"]}
+    there = {job["job"]: job for job in (await cluster.get(witness, "/v1/jobs"))["jobs"]}
     moments = sorted(at for job in driver.jobs.values() for at in job.placed_s)
     return {
         **_figures(list(driver.jobs.values()), began_s, seconds),
         "acknowledged_jobs": len(acknowledged),
-        "lost_jobs": sum(name not in there or not job.whole.is_set() for name, job in acknowledged.items()),
+        "lost_jobs": sum(name not in there or not job.all_placed.is_set() for name, job in acknowledged.items()),
         "longest_pause_ms": round(1e3 * max(after - at for at, after in pairwise(moments)), 1),
     }
 

@@ -25,7 +25,7 @@ from cluster.sockets import Connection
 from scheduler.replica import SWITCH_INTERVAL_S, run_replica
 
 EVERY_S = 0.005
-SAY_S = 0.25
+WRITE_INTERVAL_S = 0.25
 
 
 class Steps:
@@ -83,8 +83,8 @@ class Watch:
         self._call_later = partial(uvloop.Loop.call_later, cast("uvloop.Loop", asyncio.get_running_loop()))
         """Bypasses the stopwatch, so that the measurement does not time itself."""
         self._late_ms: list[float] = []
-        self._said_s, self._said_used_s = time.monotonic(), time.thread_time()
-        self._begin(self._said_s, self._said_used_s)
+        self._written_s, self._written_used_s = time.monotonic(), time.thread_time()
+        self._begin(self._written_s, self._written_used_s)
 
     def end(self) -> None:
         """Stop measuring."""
@@ -97,12 +97,12 @@ class Watch:
     def _read(self) -> None:
         now_s, used_s = time.monotonic(), time.thread_time()
         self._late_ms.append(round(1e3 * max(0.0, min(now_s - self._due_s, used_s - self._used_s)), 2))
-        if now_s - self._said_s >= SAY_S:
-            reading = Reading(now_s, used_s - self._said_used_s, self._late_ms, self._steps.taken_ns)
+        if now_s - self._written_s >= WRITE_INTERVAL_S:
+            reading = Reading(now_s, used_s - self._written_used_s, self._late_ms, self._steps.taken_ns)
             self._out.write(msgspec.json.encode(reading) + b"\n")
             self._out.flush()
             self._late_ms, self._steps.taken_ns = [], []
-            self._said_s, self._said_used_s = now_s, used_s
+            self._written_s, self._written_used_s = now_s, used_s
         self._begin(now_s, used_s)
 
 

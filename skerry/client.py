@@ -25,11 +25,11 @@ from cluster.aiohttp_network import SocketClient
 from cluster.clock import SystemClock
 from raft.errors import OutcomeUnknown, SkerryError
 from scheduler.errors import LockLost, NotUpgraded
-from scheduler.held_lock import RELEASED, Lock, lock_path
+from scheduler.held_lock import RELEASE_SERIAL, Lock, lock_path
 from skerry.errors import ApiError, ClientMisused, Unreachable
-from skerry.following import Following
-from skerry.numbered import Numbered
-from skerry.stream import CONNECT_TIMEOUT_S, Stream, StreamsOut
+from skerry.following import EventCursor
+from skerry.numbered import WriteSession
+from skerry.stream import CONNECT_TIMEOUT_S, Stream, StreamPool
 
 CHECK_HINT = "is the cluster running, and is the address right?"
 
@@ -37,7 +37,7 @@ LINE_BYTES_MAX = 1 << 20
 RETRY_PAUSE_S = 0.1
 ATTEMPT_S_MIN = 0.5
 """The minimum timeout of one attempt. A request's timeout is divided among the replicas."""
-CALLS_AT_ONCE = 128
+CONCURRENT_CALLS_MAX = 128
 """The limit on concurrent requests per client; more are queued.
 
 It is half of a stream's credits, which leaves some for lock renewals and for retries that overlap their first attempt.
@@ -57,7 +57,7 @@ class Client:
         addresses: Base URLs of replica APIs, such as ``http://127.0.0.1:4001``, as a sequence or a comma-separated
             string.
         token: The API token.
-        timeout_s: The timeout of one call, including retries but excluding time queued behind `CALLS_AT_ONCE` others.
+        timeout_s: The timeout of one call, including retries but excluding time queued behind `CONCURRENT_CALLS_MAX` others.
 
     Example:
         >>> async with Client(["http://127.0.0.1:4001"], token="…") as client:
@@ -79,22 +79,24 @@ class Client:
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the client and the attributes below belong to; None while it is closed."""
         self._session: aiohttp.ClientSession
-        self._streams: StreamsOut
-        self._turns: asyncio.Semaphore
-        self._numbered: Numbered
+        self._streams: StreamPool
+        self._slots: asyncio.Semaphore
+        self._write_session: WriteSession
 
     async def __aenter__(self) -> Self:
         if self._loop is not None and not self._loop.is_closed():
             raise ClientMisused("this client is already open", hint="open it once, and share it")
         self._loop = asyncio.get_running_loop()
-        self._turns = asyncio.Semaphore(CALLS_AT_ONCE)
-        self._numbered = Numbered(self._call, client=_who(), lasts_s=2 * self._timeout_s, now_ns=SystemClock().now_ns)
+        self._slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
+        self._write_session = WriteSession(
+            self._call, client=_client_name(), retry_window_s=2 * self._timeout_s, now_ns=SystemClock().now_ns
+        )
         self._session = aiohttp.ClientSession(
             headers={"Authorization": f"Bearer {self._token}"},
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
             read_bufsize=LINE_BYTES_MAX,
         )
-        self._streams = StreamsOut(SocketClient(self._session), self._token)
+        self._streams = StreamPool(SocketClient(self._session), self._token)
         return self
 
     async def __aexit__(
@@ -102,7 +104,7 @@ class Client:
     ) -> None:
         if self._loop is None:
             return
-        await self._numbered.close()
+        await self._write_session.close()
         self._loop = None
         await self._streams.close()
         await self._session.close()
@@ -152,8 +154,8 @@ class Client:
 
     async def jobs(self, *, namespace: str = "", state: str = "") -> dict[str, Any]:
         """List jobs, optionally filtered by namespace and state."""
-        chosen = {"namespace": namespace, "state": state}
-        return await self._call("GET", "/v1/jobs", query={key: value for key, value in chosen.items() if value})
+        filters = {"namespace": namespace, "state": state}
+        return await self._call("GET", "/v1/jobs", query={key: value for key, value in filters.items() if value})
 
     async def job(self, job: str) -> dict[str, Any]:
         """Get a job with its allocations; `job` is ``name`` or ``namespace/name``."""
@@ -176,28 +178,28 @@ class Client:
 
     async def cordon(self, node: str, *, on: bool = True) -> dict[str, Any]:
         """Mark a node as unschedulable, or as schedulable again if `on` is False."""
-        return await self._change(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
+        return await self._write(f"{_node_path(node)}/{'cordon' if on else 'uncordon'}", {})
 
     async def drain(self, node: str) -> dict[str, Any]:
         """Cordon a node and migrate its services, as fast as each job allows."""
-        return await self._change(f"{_node_path(node)}/drain", {})
+        return await self._write(f"{_node_path(node)}/drain", {})
 
     async def remove_node(self, node: str) -> dict[str, Any]:
         """Remove a lost node permanently and reschedule its allocations."""
-        return await self._change(f"{_node_path(node)}/remove", {})
+        return await self._write(f"{_node_path(node)}/remove", {})
 
     async def label(
         self, node: str, *, put: Mapping[str, str] | None = None, remove: Sequence[str] = ()
     ) -> dict[str, Any]:
         """Add labels to a node, and remove labels by key."""
-        return await self._change(f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)})
+        return await self._write(f"{_node_path(node)}/labels", {"put": dict(put or {}), "remove": list(remove)})
 
     async def taint(
         self, node: str, *, put: Sequence[Mapping[str, str]] = (), remove: Sequence[Mapping[str, str]] = ()
     ) -> dict[str, Any]:
         """Add taints ``{key, value, effect}`` to a node, and remove taints by ``{key, effect}``."""
         body = {"put": [dict(taint) for taint in put], "remove": [dict(taint) for taint in remove]}
-        return await self._change(f"{_node_path(node)}/taints", body)
+        return await self._write(f"{_node_path(node)}/taints", body)
 
     async def namespaces(self) -> dict[str, Any]:
         """List all namespaces with their quotas and usage."""
@@ -256,7 +258,7 @@ class Client:
             ttl_s: How long the lock stays held without a renewal.
             wait_s: How long to wait for the lock; None waits forever, and 0 does not wait.
         """
-        return Lock(self._call, name, ttl_s=ttl_s, wait_s=wait_s, client=_who(), now_ns=SystemClock().now_ns)
+        return Lock(self._call, name, ttl_s=ttl_s, wait_s=wait_s, client=_client_name(), now_ns=SystemClock().now_ns)
 
     async def renew_lock(self, name: str, session: str) -> dict[str, Any]:
         """Extend the session that holds a lock by another ``ttl_ms``.
@@ -266,14 +268,16 @@ class Client:
             ApiError: With code ``session-expired``, if the session has expired.
         """
         renewed = await self._call("POST", f"/v1/sessions/{quote(session, safe='')}/renew")
-        shown = await self._call("GET", lock_path(name))
-        if shown.get("session") != session:
+        lock_state = await self._call("GET", lock_path(name))
+        if lock_state.get("session") != session:
             raise LockLost(f"the session {session} does not hold {name}", hint="acquire it again")
-        return {**shown, "ttl_ms": renewed["ttl_ms"]}
+        return {**lock_state, "ttl_ms": renewed["ttl_ms"]}
 
     async def release_lock(self, name: str, session: str) -> dict[str, Any]:
         """Release a lock taken by `Lock.acquire`. Repeating the call returns the first response."""
-        serial = RELEASED + crc32(name.encode())  # per name, so a rejected typo is not replayed for the right name
+        serial = RELEASE_SERIAL + crc32(
+            name.encode()
+        )  # per name, so a rejected typo is not replayed for the right name
         return await self._call("POST", f"{lock_path(name)}/release", {"session": session, "serial": serial})
 
     async def locks(self) -> dict[str, Any]:
@@ -317,30 +321,30 @@ class Client:
         # A backup has a long timeout. A cheap read first moves hung replicas to the back of the list, and fails quickly
         # if there is no quorum.
         await self.pools()
-        patience = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=BACKUP_READ_TIMEOUT_S)
+        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=BACKUP_READ_TIMEOUT_S)
         last: SkerryError | None = None
-        refusal: ApiError | None = None  # more informative than a connection error
+        api_error: ApiError | None = None  # more informative than a connection error
         for address in tuple(self._addresses):
-            came = False
+            received = False
             try:
-                async with self._session.get(f"{address}/v1/backup", timeout=patience) as response:
+                async with self._session.get(f"{address}/v1/backup", timeout=timeouts) as response:
                     if response.status >= 400:
-                        raise _problem(response.status, await response.read(), address)
-                    async for piece in response.content.iter_chunked(LINE_BYTES_MAX):
-                        came = True
-                        yield piece
+                        raise _to_api_error(response.status, await response.read(), address)
+                    async for chunk in response.content.iter_chunked(LINE_BYTES_MAX):
+                        received = True
+                        yield chunk
                     return
             except ApiError as error:
                 if not error.retryable:
                     raise
-                refusal = error
+                api_error = error
             except aiohttp.ClientError as error:
-                if came:
+                if received:
                     raise Unreachable(
                         f"the backup of {address} was interrupted: {_cause(error)}", hint="retry"
                     ) from None
                 last = Unreachable(f"no backup from {address}: {_cause(error)}", hint=CHECK_HINT)
-        raise refusal or last or Unreachable("no replica was contacted", hint=CHECK_HINT)
+        raise api_error or last or Unreachable("no replica was contacted", hint=CHECK_HINT)
 
     # --- streams ----------------------------------------------------------------------------
 
@@ -363,21 +367,21 @@ class Client:
             ApiError: The request was rejected.
             Unreachable: No replica can continue the stream. Retry with the last index as `since`.
         """
-        following, untried = Following(since), list(self._addresses)
+        cursor, untried = EventCursor(since), list(self._addresses)
         last: SkerryError | None = None
         while untried:
-            address, answers = untried.pop(0), False
+            address, progressed = untried.pop(0), False
             try:
-                async with aclosing(self._events_of(address, following.since())) as lines:
+                async with aclosing(self._events_of(address, cursor.resume())) as lines:
                     async for event in lines:
-                        if following.is_news(event):
-                            answers = True
+                        if cursor.accept(event):
+                            progressed = True
                             yield event
             except (ApiError, Unreachable) as error:
                 if not error.retryable:
                     raise
                 last = error
-            if answers:
+            if progressed:
                 untried = [*(each for each in self._addresses if each != address), address]
         raise last or Unreachable("every replica ended its event stream", hint="retry with since=")
 
@@ -385,29 +389,29 @@ class Client:
         """Yield events from one replica until its stream ends or fails."""
         self._check_open()
         url = f"{address}/v1/events"
-        patience = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=EVENTS_READ_TIMEOUT_S)
+        timeouts = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=EVENTS_READ_TIMEOUT_S)
         try:
-            async with self._session.get(url, params={"since": str(since)}, timeout=patience) as response:
+            async with self._session.get(url, params={"since": str(since)}, timeout=timeouts) as response:
                 if response.status >= 400:
-                    raise _problem(response.status, await response.read(), url)
+                    raise _to_api_error(response.status, await response.read(), url)
                 async for line in response.content:
-                    yield _decoded(line, address)
+                    yield _decode(line, address)
         except aiohttp.ClientError as error:
-            why = f"the event stream of {address} failed: {_cause(error)}"
-            raise Unreachable(why, hint="retry with since=") from None
+            reason = f"the event stream of {address} failed: {_cause(error)}"
+            raise Unreachable(reason, hint="retry with since=") from None
 
     # --- requests and retries ---
 
-    async def _change(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
+    async def _write(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
         """Send a write that has no request ID, using a session and serial number to make retries safe."""
         self._check_open()
-        async with self._turns:  # queue first, because the session could expire during the wait
-            name = await self._numbered.name()
+        async with self._slots:  # queue first, because the session could expire during the wait
+            key = await self._write_session.next_key()
             try:
-                return await self._call("POST", path, body, query=name, timeout_s=self._timeout_s)
+                return await self._call("POST", path, body, query=key, timeout_s=self._timeout_s)
             except ApiError as error:
                 if error.code == "session-expired":
-                    self._numbered.over(name)
+                    self._write_session.discard(key)
                 if error.code == "not-found":  # newer versions serve all older paths, so this replica must be older
                     raise NotUpgraded(
                         f"{error.message}: the replica at {error.address} runs an older version",
@@ -433,8 +437,8 @@ class Client:
         self._check_open()
         self._calls += 1
         try:
-            async with nullcontext() if extra_s or timeout_s else self._turns:
-                return await self._persist(method, path, body, query or {}, timeout_s or self._timeout_s, extra_s)
+            async with nullcontext() if extra_s or timeout_s else self._slots:
+                return await self._retry(method, path, body, query or {}, timeout_s or self._timeout_s, extra_s)
         finally:
             self._calls -= 1
 
@@ -447,7 +451,7 @@ class Client:
                 "this client is open in another event loop", hint="open one in each loop, thread and forked process"
             )
 
-    async def _persist(
+    async def _retry(
         self,
         method: str,
         path: str,
@@ -459,7 +463,7 @@ class Client:
         budget_s = timeout_s + extra_s
         attempt_s = max(ATTEMPT_S_MIN, timeout_s / len(self._addresses)) + extra_s
         last: SkerryError | None = None
-        refusal: ApiError | None = None  # more informative than a connection error
+        api_error: ApiError | None = None  # more informative than a connection error
         in_doubt = False  # a write may have reached a replica, and has no final response
         unreachable_rounds = 0
         clock = asyncio.get_running_loop().time
@@ -472,7 +476,7 @@ class Client:
                         before, in_doubt, began = in_doubt, method != "GET", clock()
                         try:
                             async with asyncio.timeout(attempt_s):
-                                return await self._once(method, address, path, body, query, waits=extra_s > 0)
+                                return await self._attempt(method, address, path, body, query, long_poll=extra_s > 0)
                         except TimeoutError:
                             last = Unreachable(f"no response from {address} within {attempt_s:g} s", hint=CHECK_HINT)
                         except (ApiError, Unreachable, OutcomeUnknown) as error:
@@ -484,7 +488,7 @@ class Client:
                                 raise
                             last, in_doubt = error, before or (error.outcome == "unknown" and method != "GET")
                         if isinstance(last, ApiError):
-                            unreachable_rounds, refusal = 0, last
+                            unreachable_rounds, api_error = 0, last
                             now = clock()
                             if not (in_doubt or extra_s) and now + RETRY_PAUSE_S + (now - began) > deadline:
                                 raise last  # another attempt would time out and make a known outcome unknown
@@ -494,11 +498,11 @@ class Client:
                     await asyncio.sleep(RETRY_PAUSE_S)
         except TimeoutError:
             pass
-        last = refusal or last
+        last = api_error or last
         if in_doubt:
-            request_id, why = (body or {}).get("request_id"), last.message if last else "timed out"
+            request_id, reason = (body or {}).get("request_id"), last.message if last else "timed out"
             raise OutcomeUnknown(
-                f"the outcome is unknown; the request may have taken effect, or still may: {why}",
+                f"the outcome is unknown; the request may have taken effect, or still may: {reason}",
                 hint=f"retry with --request-id {request_id}" if request_id else "check the state before retrying",
                 request_id=request_id,
             )
@@ -506,7 +510,7 @@ class Client:
             f"no response within {budget_s:g} s from {', '.join(self._addresses)}", hint=CHECK_HINT
         )
 
-    async def _once(
+    async def _attempt(
         self,
         method: str,
         address: str,
@@ -514,33 +518,33 @@ class Client:
         body: Mapping[str, Any] | None,
         query: Mapping[str, str],
         *,
-        waits: bool,
+        long_poll: bool,
     ) -> dict[str, Any]:
         if self._loop is None:
             raise Unreachable(
                 "the client was closed before the response arrived", hint="close it when its calls are done"
             )
         data = b"" if body is None else msgspec.json.encode(body)
-        stream = None if waits else await self._stream_to(address)  # a long poll would hold a credit
+        stream = None if long_poll else await self._stream_to(address)  # a long poll would hold a credit
         if stream is None:
             status, raw = await self._request(method, address, path, data, query)
         else:
             target = f"{path}?{urlencode(query)}" if query else path
-            answered = await stream.call(method, target, data)
-            status, raw = answered.status, answered.body
-            self._follow(address, stream)
+            response = await stream.call(method, target, data)
+            status, raw = response.status, response.body
+            self._prefer_leader(address, stream)
         if status >= 400:
-            raise _problem(status, raw, address + path)
-        return _decoded(raw, address)
+            raise _to_api_error(status, raw, address + path)
+        return _decode(raw, address)
 
     async def _stream_to(self, address: str) -> Stream | None:
         """Return a stream to `address` if requests are concurrent, or None to use plain HTTP."""
         scheme, _, host = address.partition("://")
         if self._calls < 2 or scheme != "http" or "/" in host:
             return None
-        return await self._streams.to(host)
+        return await self._streams.get(host)
 
-    def _follow(self, address: str, stream: Stream) -> None:
+    def _prefer_leader(self, address: str, stream: Stream) -> None:
         """Move the leader's address to the front. If it is unknown, try an address that is not yet identified."""
         self._nodes[address] = stream.node
         if stream.leader in ("", stream.node):
@@ -566,10 +570,10 @@ class Client:
                 f"{address} is not a valid address", hint="write HOST:PORT, such as 192.0.2.1:7200"
             ) from None
         except (aiohttp.ClientError, ConnectionError) as error:
-            why = f"no response from {address}: {_cause(error)}"
+            reason = f"no response from {address}: {_cause(error)}"
             if method == "GET" or isinstance(error, aiohttp.ClientConnectorError):
-                raise Unreachable(why, hint=CHECK_HINT) from None
-            raise OutcomeUnknown(why, hint=CHECK_HINT) from None  # the request may have been sent
+                raise Unreachable(reason, hint=CHECK_HINT) from None
+            raise OutcomeUnknown(reason, hint=CHECK_HINT) from None  # the request may have been sent
 
 
 def _cause(error: Exception) -> str:
@@ -578,7 +582,7 @@ def _cause(error: Exception) -> str:
     return str(cause or "") or type(error).__name__
 
 
-def _who() -> str:
+def _client_name() -> str:
     """Return ``hostname:pid``, to identify this process to operators."""
     return f"{socket.gethostname()[:100]}:{os.getpid()}"
 
@@ -608,7 +612,7 @@ def _base_url(address: str) -> str:
     return url.rstrip("/")
 
 
-def _decoded(raw: bytes, address: str) -> dict[str, Any]:
+def _decode(raw: bytes, address: str) -> dict[str, Any]:
     """Decode a JSON response; raises Unreachable if it is not from a replica."""
     try:
         return msgspec.json.decode(raw, type=dict[str, Any])
@@ -616,7 +620,7 @@ def _decoded(raw: bytes, address: str) -> dict[str, Any]:
         raise Unreachable(f"the server at {address} is not a Skerry replica: {raw[:100]!r}", hint=CHECK_HINT) from None
 
 
-def _problem(status: int, raw: bytes, url: str) -> ApiError:
+def _to_api_error(status: int, raw: bytes, url: str) -> ApiError:
     try:
         problem = msgspec.json.decode(raw, type=dict[str, Any])
     except msgspec.DecodeError:

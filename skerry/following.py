@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-_LAST_WORDS = ("end", "dropped")
-_NO_CHANGES = ("heartbeat", "gap", *_LAST_WORDS)
+_FINAL_KINDS = ("end", "dropped")
+_CONTROL_KINDS = ("heartbeat", "gap", *_FINAL_KINDS)
 
 
-class Following:
+class EventCursor:
     """A position in the event stream, used to skip duplicates after failing over to another replica.
 
     All replicas send the changes of a log index in the same order, but a replica may fail partway through an index.
@@ -19,34 +19,34 @@ class Following:
     """
 
     def __init__(self, since: int) -> None:
-        self._known = since
+        self._complete_index = since
         """All changes up to this index have been delivered."""
-        self._told = 0
+        self._delivered = 0
         """How many changes of the next index have been delivered."""
-        self._repeated = 0
+        self._to_skip = 0
         """How many of those the current replica has yet to repeat."""
-        self._began = False
+        self._started = False
 
-    def since(self) -> int:
+    def resume(self) -> int:
         """Prepare for a new replica, and return the index to resume from."""
-        self._repeated = self._told
-        return self._known
+        self._to_skip = self._delivered
+        return self._complete_index
 
-    def is_news(self, event: Mapping[str, Any]) -> bool:
+    def accept(self, event: Mapping[str, Any]) -> bool:
         """Record an event, and return whether to deliver it to the reader."""
         index, kind = event["index"], event.get("k")
-        if kind in _NO_CHANGES:
-            if self._began and index < self._known + bool(self._told):
+        if kind in _CONTROL_KINDS:
+            if self._started and index < self._complete_index + bool(self._delivered):
                 return False  # this replica is behind the previous one
-            self._began = True
-            self._known, self._told, self._repeated = index, 0, 0
-            return kind not in _LAST_WORDS
-        self._began = True
-        if index <= self._known:
+            self._started = True
+            self._complete_index, self._delivered, self._to_skip = index, 0, 0
+            return kind not in _FINAL_KINDS
+        self._started = True
+        if index <= self._complete_index:
             return False
-        if index == self._known + 1 and self._repeated:
-            self._repeated -= 1
+        if index == self._complete_index + 1 and self._to_skip:
+            self._to_skip -= 1
             return False
-        self._told = self._told + 1 if index == self._known + 1 else 1
-        self._known = index - 1
+        self._delivered = self._delivered + 1 if index == self._complete_index + 1 else 1
+        self._complete_index = index - 1
         return True

@@ -23,30 +23,30 @@ def kernel_limits(pid: int, proc: Path = Path("/proc"), root: Path = Path("/sys/
         lines = (proc / str(pid) / "cgroup").read_text(encoding="utf-8").splitlines()
     except OSError:
         return None
-    paths = {controller: path for line in lines for controller, path in _memberships(line)}
+    paths = {controller: path for line in lines for controller, path in _parse_cgroup_line(line)}
     if "memory" in paths:
         return KernelLimits(
             cgroup=paths["memory"],
             cpu_millicores=_quota_v1(root / "cpu" / paths.get("cpu", "/").lstrip("/")),
-            memory_bytes=_number(root / "memory" / paths["memory"].lstrip("/") / "memory.limit_in_bytes"),
-            pids=_number(root / "pids" / paths.get("pids", "/").lstrip("/") / "pids.max"),
+            memory_bytes=_read_limit(root / "memory" / paths["memory"].lstrip("/") / "memory.limit_in_bytes"),
+            pids=_read_limit(root / "pids" / paths.get("pids", "/").lstrip("/") / "pids.max"),
         )
     unified = root / paths.get("", "/").lstrip("/")
     return KernelLimits(
         cgroup=paths.get("", "/"),
         cpu_millicores=_quota_v2(unified / "cpu.max"),
-        memory_bytes=_number(unified / "memory.max"),
-        pids=_number(unified / "pids.max"),
+        memory_bytes=_read_limit(unified / "memory.max"),
+        pids=_read_limit(unified / "pids.max"),
     )
 
 
-def _memberships(line: str) -> list[tuple[str, str]]:
+def _parse_cgroup_line(line: str) -> list[tuple[str, str]]:
     """Parse a line of /proc/PID/cgroup into (controller, path) pairs. The v2 hierarchy has controller ""."""
     _, controllers, path = line.split(":", 2)
     return [(controller, path) for controller in controllers.split(",")]
 
 
-def _number(file: Path) -> int | None:
+def _read_limit(file: Path) -> int | None:
     try:
         text = file.read_text(encoding="utf-8").strip()
     except OSError:

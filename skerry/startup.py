@@ -17,13 +17,13 @@ def check_environment() -> str | None:
     """
     if sys.flags.optimize:
         return "Skerry does not run with assertions disabled: start Python without -O and PYTHONOPTIMIZE"
-    home = Path(__file__).resolve().parent.parent
+    root = Path(__file__).resolve().parent.parent
     for name in PACKAGES:
         spec = find_spec(name)
         origin = Path(spec.origin).resolve() if spec and spec.origin else None
-        if origin is None or origin.parent.parent != home:
+        if origin is None or origin.parent.parent != root:
             return (
-                f"the package {name!r} that Python finds is {origin or 'missing'}, not Skerry's own in {home}: "
+                f"the package {name!r} that Python finds is {origin or 'missing'}, not Skerry's own in {root}: "
                 "another installed distribution shadows it; install Skerry into an environment of its own"
             )
     return None

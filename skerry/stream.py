@@ -8,22 +8,22 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from cluster.errors import BodyTooLarge
 from cluster.network import Channel, Client, DialRefused
 from cluster.stream_wire import (
-    CALL_BYTES,
+    REQUEST_OVERHEAD_BYTES,
     FRAME_BYTES,
     STREAM_PATH,
-    Answered,
-    decode_answers,
+    StreamResponse,
+    decode_responses,
     decode_welcome,
-    encode_calls,
+    encode_requests,
 )
 from raft.errors import OutcomeUnknown, ProtocolViolation
 from skerry.errors import Unreachable
 
-ANSWER_BYTES_MAX = 256 << 20
+RESPONSE_BYTES_MAX = 256 << 20
 CLOSE_S = 0.2
 CONNECT_TIMEOUT_S = 2.0
 
@@ -37,26 +37,26 @@ class Stream:
     """
 
     def __init__(self, channel: Channel, welcome: bytes) -> None:
-        found = decode_welcome(welcome)
-        self.node = found.node
-        self.leader = found.leader
+        decoded = decode_welcome(welcome)
+        self.node = decoded.node
+        self.leader = decoded.leader
         self._channel = channel
-        self._credits = found.calls_max
-        self._body_bytes_max = found.body_bytes_max
-        self._waiting: deque[tuple[asyncio.Future[Answered], str, str, bytes]] = deque()
-        self._sent: dict[int, asyncio.Future[Answered]] = {}
+        self._credits = decoded.calls_max
+        self._body_bytes_max = decoded.body_bytes_max
+        self._waiting: deque[tuple[asyncio.Future[StreamResponse], str, str, bytes]] = deque()
+        self._sent: dict[int, asyncio.Future[StreamResponse]] = {}
         self._last_id = 0
-        self._bell = Bell()
+        self._wakeup = Wakeup()
         loop = asyncio.get_running_loop()
         self._tasks = (loop.create_task(self._receive()), loop.create_task(self._send()))
-        self._why_ended: str | None = None
+        self._close_reason: str | None = None
 
     @property
     def ended(self) -> bool:
         """Whether the connection is closed."""
-        return self._why_ended is not None
+        return self._close_reason is not None
 
-    async def call(self, method: str, target: str, body: bytes = b"") -> Answered:
+    async def call(self, method: str, target: str, body: bytes = b"") -> StreamResponse:
         """Send a request once a credit is available, and return its response, whatever the status.
 
         Raises:
@@ -65,11 +65,11 @@ class Stream:
         """
         if len(body) > self._body_bytes_max:
             raise BodyTooLarge(f"the body exceeds {self._body_bytes_max} bytes", hint="send a smaller body")
-        if self._why_ended is not None:
-            raise Unreachable(f"the stream to {self.node} has ended: {self._why_ended}", hint="retry")
-        future: asyncio.Future[Answered] = asyncio.get_running_loop().create_future()
+        if self._close_reason is not None:
+            raise Unreachable(f"the stream to {self.node} has ended: {self._close_reason}", hint="retry")
+        future: asyncio.Future[StreamResponse] = asyncio.get_running_loop().create_future()
         self._waiting.append((future, method, target, body))
-        self._bell.ring()
+        self._wakeup.set()
         return await future
 
     async def close(self) -> None:
@@ -84,27 +84,27 @@ class Stream:
         sent = self._sent
         try:
             while True:
-                frame = decode_answers(await self._channel.receive())
+                frame = decode_responses(await self._channel.receive())
                 self.leader = frame.leader
-                for answered in frame.answers:
-                    future = sent.pop(answered.id, None)
+                for response in frame.responses:
+                    future = sent.pop(response.id, None)
                     if future is not None and not future.done():
-                        future.set_result(answered)
+                        future.set_result(response)
                 if self._waiting:
-                    self._bell.ring()
+                    self._wakeup.set()
         except (ConnectionError, ProtocolViolation) as error:
             self._end(str(error))
 
     async def _send(self) -> None:
         try:
             while True:
-                await self._bell.wait()
-                while frame := self._frame():
-                    await self._channel.send_bytes(encode_calls(frame))
+                await self._wakeup.wait()
+                while frame := self._next_batch():
+                    await self._channel.send_bytes(encode_requests(frame))
         except ConnectionError as error:
             self._end(str(error))
 
-    def _frame(self) -> list[tuple[int, str, str, bytes]]:
+    def _next_batch(self) -> list[tuple[int, str, str, bytes]]:
         """Take as many queued requests as credits and frame size allow, skipping cancelled ones."""
         calls: list[tuple[int, str, str, bytes]] = []
         size, waiting, sent = 0, self._waiting, self._sent
@@ -114,28 +114,28 @@ class Stream:
                 self._last_id += 1
                 sent[self._last_id] = future
                 calls.append((self._last_id, method, target, body))
-                size += len(body) + len(target) + CALL_BYTES
+                size += len(body) + len(target) + REQUEST_OVERHEAD_BYTES
         return calls
 
-    def _end(self, why: str) -> None:
+    def _end(self, reason: str) -> None:
         """Abort the connection and fail all queued and in-flight requests."""
-        if self._why_ended is not None:
+        if self._close_reason is not None:
             return
-        self._why_ended = why
+        self._close_reason = reason
         self._channel.cut()
         for future, *_ in self._waiting:
             if not future.done():
-                future.set_exception(Unreachable(f"not sent to {self.node}: {why}", hint="retry"))
+                future.set_exception(Unreachable(f"not sent to {self.node}: {reason}", hint="retry"))
         for future in self._sent.values():
             if not future.done():
                 future.set_exception(
                     OutcomeUnknown(
-                        f"{self.node} disconnected before responding: {why}", hint="retry with the same request id"
+                        f"{self.node} disconnected before responding: {reason}", hint="retry with the same request id"
                     )
                 )
 
 
-class StreamsOut:
+class StreamPool:
     """A client's streams, opened on demand, one per address."""
 
     def __init__(self, client: Client, token: str) -> None:
@@ -143,12 +143,12 @@ class StreamsOut:
         self._token = token
         self._opening: dict[str, asyncio.Task[Stream | None]] = {}
 
-    async def to(self, address: str) -> Stream | None:
+    async def get(self, address: str) -> Stream | None:
         """Return the stream to ``host:port``, or None if the server rejects streams. Raises Unreachable."""
         opening = self._opening.get(address)
-        if opening is None or (opening.done() and _over(opening)):
+        if opening is None or (opening.done() and _is_dead(opening)):
             opening = asyncio.get_running_loop().create_task(self._open(address))
-            opening.add_done_callback(_over)  # retrieves the exception, in case all waiters were cancelled
+            opening.add_done_callback(_is_dead)  # retrieves the exception, in case all waiters were cancelled
             self._opening[address] = opening
         return await asyncio.shield(opening)
 
@@ -170,7 +170,7 @@ class StreamsOut:
             raise Unreachable(f"no stream to {address}: {error or type(error).__name__}", hint="retry") from None
 
 
-def _over(opening: asyncio.Task[Stream | None]) -> bool:
+def _is_dead(opening: asyncio.Task[Stream | None]) -> bool:
     """Return whether opening failed or the stream has since closed."""
     if opening.cancelled() or opening.exception() is not None:
         return True
@@ -187,7 +187,7 @@ async def open_stream(client: Client, address: str, token: str) -> Stream:
     """
     headers = {"Authorization": f"Bearer {token}"}
     channel = await client.dial(
-        address, STREAM_PATH, headers=headers, frame_bytes_max=ANSWER_BYTES_MAX, close_s=CLOSE_S
+        address, STREAM_PATH, headers=headers, frame_bytes_max=RESPONSE_BYTES_MAX, close_s=CLOSE_S
     )
     try:
         return Stream(channel, await channel.receive())

@@ -20,13 +20,13 @@ from skerry.errors import ApiError, Unreachable
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
 """Allowed file names. Names come from the server and become local paths, so they must be validated."""
 TOTAL_BYTES_MAX = 8 << 30
-FILES_AT_ONCE = 4
+CONCURRENT_FILES_MAX = 4
 CONNECT_S = 5.0
-SILENCE_S = 30.0
+READ_TIMEOUT_S = 30.0
 CHUNK_BYTES = 256 << 10
 
 
-class Fetched(Struct, frozen=True):
+class FetchResult(Struct, frozen=True):
     """The result of a download: the directory, the file count, the bytes transferred and the unreachable replicas."""
 
     trace: str
@@ -44,7 +44,7 @@ class _Listing(Struct, frozen=True):
     files: tuple[_File, ...]
 
 
-async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fetched:
+async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> FetchResult:
     """Download every trace file from the replicas at `addresses` into `out`.
 
     Raises:
@@ -53,9 +53,9 @@ async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fet
     """
     urls = [(address if "://" in address else f"http://{address}").rstrip("/") for address in addresses]
     await asyncio.to_thread(out.mkdir, parents=True, exist_ok=True)
-    limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S)
+    limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=READ_TIMEOUT_S)
     async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}, timeout=limits) as session:
-        listings = await asyncio.gather(*(_listing(session, url) for url in urls))
+        listings = await asyncio.gather(*(_list_files(session, url) for url in urls))
         if all(listing is None for listing in listings):
             raise Unreachable(f"no replica responded at {', '.join(urls)}", hint="check the addresses")
         sources: dict[str, tuple[str, int]] = {}
@@ -65,53 +65,53 @@ async def fetch_trace(addresses: Sequence[str], *, token: str, out: Path) -> Fet
                     sources.setdefault(file.name, (url, file.bytes))
         if sum(size for _, size in sources.values()) > TOTAL_BYTES_MAX:
             raise Unreachable(f"the trace is larger than {TOTAL_BYTES_MAX} bytes", hint="copy the directory instead")
-        turns = asyncio.Semaphore(FILES_AT_ONCE)
-        brought = await asyncio.gather(
-            *(_file(session, turns, url, out / name, size) for name, (url, size) in sorted(sources.items()))
+        slots = asyncio.Semaphore(CONCURRENT_FILES_MAX)
+        sizes = await asyncio.gather(
+            *(_download(session, slots, url, out / name, size) for name, (url, size) in sorted(sources.items()))
         )
-    silent = tuple(url for url, listing in zip(urls, listings, strict=True) if listing is None)
-    return Fetched(str(out), len(sources), sum(brought), silent)
+    unreachable = tuple(url for url, listing in zip(urls, listings, strict=True) if listing is None)
+    return FetchResult(str(out), len(sources), sum(sizes), unreachable)
 
 
-async def _listing(session: aiohttp.ClientSession, url: str) -> _Listing | None:
+async def _list_files(session: aiohttp.ClientSession, url: str) -> _Listing | None:
     try:
-        async with session.get(f"{url}/v1/trace") as answer:
-            body = await answer.read()
-            if answer.status != 200:
-                raise _refused(body, answer.status, url)
+        async with session.get(f"{url}/v1/trace") as response:
+            body = await response.read()
+            if response.status != 200:
+                raise _to_api_error(body, response.status, url)
             return msgspec.json.decode(body, type=_Listing)
     except (aiohttp.ClientError, OSError, TimeoutError):
         return None
 
 
-async def _file(session: aiohttp.ClientSession, turns: asyncio.Semaphore, url: str, file: Path, size: int) -> int:
+async def _download(session: aiohttp.ClientSession, slots: asyncio.Semaphore, url: str, file: Path, size: int) -> int:
     """Download the missing part of `file` and return the number of bytes received."""
-    have = await asyncio.to_thread(_size, file)
-    if have >= size:
+    offset = await asyncio.to_thread(_size, file)
+    if offset >= size:
         return 0
-    came = 0
-    async with turns:
+    received = 0
+    async with slots:
         try:
-            async with session.get(f"{url}/v1/trace/{file.name}", params={"offset": str(have)}) as answer:
-                if answer.status != 200:
-                    raise _refused(await answer.read(), answer.status, url)
+            async with session.get(f"{url}/v1/trace/{file.name}", params={"offset": str(offset)}) as response:
+                if response.status != 200:
+                    raise _to_api_error(await response.read(), response.status, url)
                 with file.open("ab") as stream:
-                    async for chunk in answer.content.iter_chunked(CHUNK_BYTES):
+                    async for chunk in response.content.iter_chunked(CHUNK_BYTES):
                         await asyncio.to_thread(stream.write, chunk)
-                        came += len(chunk)
+                        received += len(chunk)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise Unreachable(
                 f"the download of {file.name} from {url} was interrupted: {error or type(error).__name__}",
                 hint="retry to resume the download",
             ) from None
-    return came
+    return received
 
 
 def _size(file: Path) -> int:
     return file.stat().st_size if file.exists() else 0
 
 
-def _refused(body: bytes, status: int, url: str) -> ApiError:
+def _to_api_error(body: bytes, status: int, url: str) -> ApiError:
     try:
         problem = msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError:

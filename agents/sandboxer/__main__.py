@@ -19,16 +19,16 @@ from typing import Final
 from agents.sandboxer import adoption, isolation, journal_file, linux, protocol
 from agents.sandboxer import events as ev
 from agents.sandboxer.cgroups import detect
-from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeTaken
-from agents.sandboxer.core import Core
+from agents.sandboxer.cgroups.base import LOCK_WAIT_S, CgroupError, TreeLocked
+from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.journal import Journal
 from agents.sandboxer.kernel import LINUX
 from agents.sandboxer.loop import Loop
 from agents.sandboxer.network import Network
-from agents.sandboxer.network_publish import Publisher
+from agents.sandboxer.network_publish import PortPublisher
 from agents.sandboxer.output import Outputs
 from agents.sandboxer.process import Spawner
-from agents.sandboxer.requests import Desk
+from agents.sandboxer.requests import RequestHandler
 from agents.sandboxer.runtime import Runtime
 from agents.sandboxer.server import Server
 from agents.sandboxer.trace import Tracer, meta_fields
@@ -66,7 +66,7 @@ def main(arguments: list[str]) -> int:
     ready = _detach() if options.detach else -1
     try:
         return Sandboxer(options).run(ready)
-    except (CannotStart, CgroupError, TreeTaken, journal_file.JournalError, OSError) as error:
+    except (CannotStart, CgroupError, TreeLocked, journal_file.JournalError, OSError) as error:
         _log(f"cannot start: {error}")
         return 1
 
@@ -95,13 +95,13 @@ class Sandboxer:
         self._lock = _lock(self._directory)
         journal_path = os.path.join(self._directory, protocol.JOURNAL_NAME)
         contents = journal_file.read(journal_path)
-        if contents.damaged:
-            _log(f"{contents.damaged} journal records are corrupt; the original is saved as {journal_path}.damaged")
+        if contents.corrupt:
+            _log(f"{contents.corrupt} journal records are corrupt; the original is saved as {journal_path}.damaged")
         tree = detect.tree_name(options.cgroup_root, options.cluster, options.node)
-        self._isolation = isolation.find(options.cgroups, tree, self._directory, options.users)
+        self._isolation = isolation.probe(options.cgroups, tree, self._directory, options.users)
         linux.prctl(linux.PR_SET_CHILD_SUBREAPER, 1)
-        recall = adoption.recover(self._isolation.backend, contents.records, LINUX)
-        _compact(journal_path, recall, keep_damaged=bool(contents.damaged))
+        recovery = adoption.recover(self._isolation.backend, contents.records, LINUX)
+        _compact(journal_path, recovery, keep_corrupt=bool(contents.corrupt))
         incarnation = os.urandom(8).hex()
         self._loop = Loop()
         trace_path = _trace_path(options.trace_dir, options.node, incarnation[:8])
@@ -114,7 +114,7 @@ class Sandboxer:
             recovered=lambda: self._runtime.dispatch(ev.JournalRecovered()),
         )
         self._tracer = Tracer(options.node, incarnation[:8], self._journal.trace if trace_path else None)
-        core = Core(recall.memory, self._loop.now_ns())
+        core = SandboxCore(recovery.state, self._loop.now_ns())
         hello = {
             "protocol": protocol.PROTOCOL_VERSION,
             "incarnation": incarnation,
@@ -123,18 +123,18 @@ class Sandboxer:
             "node": options.node,
             "cluster": options.cluster,
             "isolation": self._isolation.level,
-            "isolation_why": self._isolation.why,
+            "isolation_why": self._isolation.reason,
         }
         self._network = Network(
             options.cluster,
             options.node,
             options.bridge_subnet,
-            Publisher(self._loop),
-            namespaces=self._isolation.means.namespaces,
-            lacking=self._isolation.no_bridge,
+            PortPublisher(self._loop),
+            namespaces=self._isolation.features.namespaces,
+            bridge_error=self._isolation.bridge_error,
         )
         self._server = Server(self._loop, self._directory, self._tracer)
-        self._desk = Desk(self._loop, core, hello, self._server.send)
+        self._handler = RequestHandler(self._loop, core, hello, self._server.send)
         self._runtime = Runtime(
             loop=self._loop,
             core=core,
@@ -144,11 +144,11 @@ class Sandboxer:
             tracer=self._tracer,
             network=self._network,
             kernel=LINUX,
-            spawner=Spawner(self._isolation.means),
+            spawner=Spawner(self._isolation.features),
             environment={"SKERRY_NODE": options.node, "SKERRY_CLUSTER": options.cluster},
-            users=self._isolation.users,
-            recall=recall,
-            say=self._desk.say,
+            uid_allocator=self._isolation.uid_allocator,
+            recovery=recovery,
+            notify=self._handler.notify,
         )
         self._tracer.emit("meta", **meta_fields(options.node, options.revision))
         self._status = 0
@@ -156,12 +156,12 @@ class Sandboxer:
     def run(self, ready: int) -> int:
         """Serve until shutdown and return the exit status. `ready` is the pipe from `_detach`, or -1."""
         self._journal.open()
-        self._take_signals()
-        self._desk.open(self._runtime, self._finish)
-        self._server.listen(self._desk.take, self._desk.left)
-        self._runtime.begin()
+        self._install_signal_handlers()
+        self._handler.attach(self._runtime, self._finish)
+        self._server.listen(self._handler.handle, self._handler.on_disconnect)
+        self._runtime.start()
         linux.set_name("skerry-sandbox")
-        _log(f"ready; isolation: {self._isolation.level} {self._isolation.why}".rstrip())
+        _log(f"ready; isolation: {self._isolation.level} {self._isolation.reason}".rstrip())
         if ready >= 0:
             os.write(ready, READY)
             os.close(ready)
@@ -170,7 +170,7 @@ class Sandboxer:
         self._loop.run()
         return self._status
 
-    def _take_signals(self) -> None:
+    def _install_signal_handlers(self) -> None:
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         theirs.setblocking(False)
@@ -179,18 +179,18 @@ class Sandboxer:
             signal.signal(number, lambda *_: None)
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         signal.set_wakeup_fd(theirs.fileno(), warn_on_full_buffer=False)
-        self._loop.add_reader(ours.fileno(), self._signalled)
+        self._loop.add_reader(ours.fileno(), self._on_signal)
 
-    def _signalled(self) -> None:
+    def _on_signal(self) -> None:
         numbers = self._signals[0].recv(4096)
         if signal.SIGCHLD in numbers:
             self._runtime.reap_orphans()
         if signal.SIGTERM in numbers or signal.SIGINT in numbers:
-            self._runtime.dispatch(ev.ShutdownAsked(None, True))
+            self._runtime.dispatch(ev.ShutdownRequested(None, True))
 
-    def _journal_failed(self, why: str) -> None:
-        _log(f"the journal cannot be written, rejecting starts: {why}")
-        self._runtime.dispatch(ev.JournalFailed(why))
+    def _journal_failed(self, reason: str) -> None:
+        _log(f"the journal cannot be written, rejecting starts: {reason}")
+        self._runtime.dispatch(ev.JournalFailed(reason))
 
     def _finish(self, finish: ev.Finish) -> None:
         if finish.clean and not self._remove_tree():
@@ -202,12 +202,12 @@ class Sandboxer:
             except OSError as error:
                 _log(f"the bridge could not be removed: {error}")
                 self._status = 1
-        if finish.clean and self._isolation.users is not None:
-            self._isolation.users.close()
+        if finish.clean and self._isolation.uid_allocator is not None:
+            self._isolation.uid_allocator.close()
         self._journal.close()
         self._server.stop_listening()
         for caller in finish.callers:
-            self._desk.answer(caller, {})
+            self._handler.respond(caller, {})
         self._server.close()
         self._loop.stop()
 
@@ -234,12 +234,12 @@ def _lock(directory: str) -> int:
     return fd
 
 
-def _compact(path: str, recall: adoption.Recall, *, keep_damaged: bool) -> None:
+def _compact(path: str, recovery: adoption.Recovery, *, keep_corrupt: bool) -> None:
     """Compact the journal. On a full disk keep the old one, so the workload that filled it can still be stopped."""
     try:
-        journal_file.rewrite(path, recall.records, keep_damaged=keep_damaged)
+        journal_file.rewrite(path, recovery.records, keep_corrupt=keep_corrupt)
     except OSError as error:
-        if not recall.of_this_boot:
+        if not recovery.same_boot:
             raise
         _log(f"cannot compact the journal: {error}")
 

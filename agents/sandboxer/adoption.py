@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer import attempt as attempts
 from agents.sandboxer import fence, protocol, terms
-from agents.sandboxer.birth import WAITING_NAME
-from agents.sandboxer.cgroups.base import Backend
-from agents.sandboxer.events import Memory, Status, Survivor
+from agents.sandboxer.birth import PRE_EXEC_NAME
+from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.events import RecoveredState, ExitStatus, RecoveredAttempt
 from agents.sandboxer.fence import NO_LEASE, Lease
 from agents.sandboxer.kernel import LINUX
 from agents.sandboxer.linux import TICK_NS, ProcessStat
-from agents.sandboxer.spec import Card, Key
+from agents.sandboxer.spec import AttemptMeta, Key
 
 if TYPE_CHECKING:
     from agents.sandboxer.surroundings import Kernel
@@ -30,12 +30,12 @@ Record = dict[str, Any]
 
 IDENTITY_VERSION: Final = 1
 NOT_STARTED: Final = "the sandboxer died before the workload started"
-UNSEEN: Final = "it exited while no sandboxer was running"
+EXIT_UNOBSERVED: Final = "it exited while no sandboxer was running"
 REBOOTED: Final = "the machine rebooted"
 
 
 @dataclass(slots=True)
-class Found:
+class AdoptedProcesses:
     """Process handles of a running attempt found during recovery."""
 
     name: str
@@ -45,42 +45,42 @@ class Found:
     init_pidfd: int = -1
     network: dict[str, Any] | None = None
     """Its address and published ports, if it uses bridge networking."""
-    user: int = 0
+    uid: int = 0
     """Its host UID, or 0 if it has no user namespace."""
 
 
 @dataclass(slots=True)
-class Recall:
+class Recovery:
     """The result of recovery."""
 
-    memory: Memory
-    found: dict[Key, Found]
+    state: RecoveredState
+    processes: dict[Key, AdoptedProcesses]
     records: list[Record]
     """The compacted journal."""
-    leftovers: tuple[str, ...]
+    orphan_cgroups: tuple[str, ...]
     """Cgroups without a valid identity, left by a crash during creation. Already killed, not yet removed."""
-    of_this_boot: bool
+    same_boot: bool
     """Whether the old journal is from this boot, and can therefore be appended to without rewriting it."""
 
 
 @dataclass(slots=True)
-class _Remembered:
+class _JournalEntry:
     """One attempt's state according to the journal."""
 
-    card: Card
+    meta: AttemptMeta
     boot: str
     started_pid: int = 0
-    stopped_for: str = ""
+    stop_reason: str = ""
     exited: Record | None = None
 
 
 @dataclass(slots=True)
-class _Journal:
+class _JournalState:
     floors: dict[str, int] = field(default_factory=dict)
-    attempts: dict[Key, _Remembered] = field(default_factory=dict)
+    attempts: dict[Key, _JournalEntry] = field(default_factory=dict)
     boot: str = ""
 
-    def take(self, record: Record) -> None:
+    def apply(self, record: Record) -> None:
         kind = record.get("k")
         if kind == "boot":
             self.boot = str(record.get("b", ""))
@@ -89,23 +89,23 @@ class _Journal:
         if kind in ("intent", "fence", "exited"):
             self.floors[key[0]] = max(self.floors.get(key[0], 0), key[1])
         if kind in ("intent", "exited") and key not in self.attempts:
-            self.attempts[key] = _Remembered(card_of(record), self.boot)
+            self.attempts[key] = _JournalEntry(meta_from_record(record), self.boot)
         attempt = self.attempts.get(key)
         if attempt is None:
             return
         if kind == "started":
             attempt.started_pid = int(record["p"])
         elif kind == "stop":
-            attempt.stopped_for = str(record.get("r", terms.STOPPED))
+            attempt.stop_reason = str(record.get("r", terms.STOPPED))
         elif kind == "exited":
             attempt.exited = record
         elif kind == "forget":
             del self.attempts[key]
 
 
-def card_of(record: dict[str, Any]) -> Card:
+def meta_from_record(record: dict[str, Any]) -> AttemptMeta:
     """Inverse of `meta_to_record`. Raises KeyError or ValueError for a malformed record."""
-    return Card(
+    return AttemptMeta(
         allocation=str(record["a"]),
         epoch=int(record["e"]),
         attempt=int(record["n"]),
@@ -117,21 +117,21 @@ def card_of(record: dict[str, Any]) -> Card:
     )
 
 
-def identity_bytes(card: Card, boot_id: str, processes: dict[str, Any]) -> bytes:
+def encode_identity(meta: AttemptMeta, boot_id: str, processes: dict[str, Any]) -> bytes:
     """Encode the identity stored on an attempt's cgroup. `processes` has pid, ticks, init, init_ticks, t, user, net."""
-    return json.dumps({"v": IDENTITY_VERSION, "boot": boot_id, **attempts.card_fields(card), **processes}).encode()
+    return json.dumps({"v": IDENTITY_VERSION, "boot": boot_id, **attempts.meta_to_record(meta), **processes}).encode()
 
 
 class Verdict(Enum):
     """What a recorded PID refers to now."""
 
     GONE = "gone"
-    WAITS = "waits"
+    PRE_EXEC = "waits"
     """Our process, but still before exec: the workload never ran."""
     OURS = "ours"
 
 
-def judged(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
+def classify_process(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
     """Check whether `stat` is the process that started at `ticks` and, if it is alive, is still in its cgroup.
 
     Read `stat` after opening the pidfd, so that the result applies to the pidfd's process.
@@ -140,102 +140,107 @@ def judged(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -
         return Verdict.GONE
     if not stat.zombie and not in_group():
         return Verdict.GONE
-    return Verdict.WAITS if stat.name == WAITING_NAME else Verdict.OURS
+    return Verdict.PRE_EXEC if stat.name == PRE_EXEC_NAME else Verdict.OURS
 
 
-def recover(backend: Backend, records: list[Record], kernel: Kernel) -> Recall:
+def recover(backend: CgroupBackend, records: list[Record], kernel: Kernel) -> Recovery:
     """Recover all state at startup, including the saved lease."""
     boot_id = kernel.boot_id()
-    return recall(backend, records, boot_id, fence.decode(backend.kept_lease(), boot_id), kernel)
+    return rebuild(backend, records, boot_id, fence.decode(backend.load_lease(), boot_id), kernel)
 
 
-def recall(
-    backend: Backend, records: list[Record], boot_id: str, lease: Lease = NO_LEASE, kernel: Kernel = LINUX
-) -> Recall:
+def rebuild(
+    backend: CgroupBackend, records: list[Record], boot_id: str, lease: Lease = NO_LEASE, kernel: Kernel = LINUX
+) -> Recovery:
     """Merge the journal with the cgroup tree."""
-    journal = _replayed(records)
-    survivors: list[Survivor] = []
-    found: dict[Key, Found] = {}
+    journal = _replay(records)
+    survivors: list[RecoveredAttempt] = []
+    processes: dict[Key, AdoptedProcesses] = {}
     seen: dict[Key, bool] = {}
-    leftovers: list[str] = []
+    orphan_cgroups: list[str] = []
     for name in backend.names():
-        identity = _identity(backend, name, boot_id)
+        identity = _read_identity(backend, name, boot_id)
         if identity is None:
             backend.kill(name)
-            leftovers.append(name)
+            orphan_cgroups.append(name)
             continue
-        card = card_of(identity)
-        seen[card.key] = True
-        survivor, descriptors = _from_tree(backend, kernel, name, identity, card, journal.attempts.get(card.key))
+        meta = meta_from_record(identity)
+        seen[meta.key] = True
+        survivor, descriptors = _from_cgroup(backend, kernel, name, identity, meta, journal.attempts.get(meta.key))
         survivors.append(survivor)
         if descriptors is not None:
-            found[card.key] = descriptors
+            processes[meta.key] = descriptors
     for key, attempt in journal.attempts.items():
         if key not in seen:
             survivors.append(_from_journal(attempt, boot_id))
-    memory = Memory(journal.floors, tuple(survivors), lease)
-    records = _compacted(journal, survivors, boot_id)
-    return Recall(memory, found, records, tuple(leftovers), journal.boot == boot_id)
+    state = RecoveredState(journal.floors, tuple(survivors), lease)
+    records = _rebuild_records(journal, survivors, boot_id)
+    return Recovery(state, processes, records, tuple(orphan_cgroups), journal.boot == boot_id)
 
 
-def without_forgotten(records: list[Record]) -> list[Record]:
+def compact_records(records: list[Record]) -> list[Record]:
     """Drop forgotten attempts from a single boot's journal, keeping their epoch fences."""
-    journal = _replayed(records)
+    journal = _replay(records)
     kept = [record for record in records if (record.get("a"), record.get("e")) in journal.attempts]
     return [{"k": "boot", "b": journal.boot}, *_fences(journal), *kept]
 
 
-def _replayed(records: list[Record]) -> _Journal:
-    journal = _Journal()
+def _replay(records: list[Record]) -> _JournalState:
+    journal = _JournalState()
     for record in records:
         with contextlib.suppress(KeyError, ValueError, TypeError):
-            journal.take(record)
+            journal.apply(record)
     return journal
 
 
-def _fences(journal: _Journal) -> list[Record]:
+def _fences(journal: _JournalState) -> list[Record]:
     return [{"k": "fence", "a": allocation, "e": epoch} for allocation, epoch in journal.floors.items()]
 
 
-def _identity(backend: Backend, name: str, boot_id: str) -> dict[str, Any] | None:
+def _read_identity(backend: CgroupBackend, name: str, boot_id: str) -> dict[str, Any] | None:
     """Return a cgroup's identity, or None unless it is well-formed, from this boot, and matches the cgroup's name."""
     try:
         identity = json.loads(backend.identity(name) or b"")
-        card = card_of(identity)
+        meta = meta_from_record(identity)
     except (ValueError, KeyError, TypeError):
         return None
-    matches = protocol.directory_name(card.allocation, card.epoch) == name and identity.get("boot") == boot_id
+    matches = protocol.directory_name(meta.allocation, meta.epoch) == name and identity.get("boot") == boot_id
     return identity if matches else None
 
 
-def _from_tree(
-    backend: Backend, kernel: Kernel, name: str, identity: dict[str, Any], card: Card, remembered: _Remembered | None
-) -> tuple[Survivor, Found | None]:
+def _from_cgroup(
+    backend: CgroupBackend,
+    kernel: Kernel,
+    name: str,
+    identity: dict[str, Any],
+    meta: AttemptMeta,
+    entry: _JournalEntry | None,
+) -> tuple[RecoveredAttempt, AdoptedProcesses | None]:
     pid, unix_ms = int(identity.get("pid", 0)), int(identity.get("t", 0))
     oom_kills = backend.oom_kills(name)
-    if remembered is not None and remembered.exited is not None:
-        return _recorded(card, remembered.exited), None
+    if entry is not None and entry.exited is not None:
+        return _from_exit_record(meta, entry.exited), None
     if not pid:
-        never = Status(None, None, NOT_STARTED)
-        return Survivor(card, 0, unix_ms, never, oom_kills, "start-failed"), None
+        never = ExitStatus(None, None, NOT_STARTED)
+        return RecoveredAttempt(meta, 0, unix_ms, never, oom_kills, "start-failed"), None
     ticks = int(identity.get("ticks", 0))
     init_pid = int(identity.get("init", 0))
-    init_pidfd, _ = _opened(kernel, init_pid, int(identity.get("init_ticks", 0)), lambda: True)
-    pidfd, verdict = _opened(kernel, pid, ticks, lambda: backend.contains(name, pid))
-    waits = verdict is Verdict.WAITS
-    unseen = Status(None, None, NOT_STARTED if waits else UNSEEN)
-    reason = "start-failed" if waits else ""
+    init_pidfd, _ = _open_verified(kernel, init_pid, int(identity.get("init_ticks", 0)), lambda: True)
+    pidfd, verdict = _open_verified(kernel, pid, ticks, lambda: backend.contains(name, pid))
+    pre_exec = verdict is Verdict.PRE_EXEC
+    unseen = ExitStatus(None, None, NOT_STARTED if pre_exec else EXIT_UNOBSERVED)
+    reason = "start-failed" if pre_exec else ""
     status = None if pidfd >= 0 else unseen
-    stopped_for = "" if remembered is None else remembered.stopped_for
-    survivor = Survivor(
-        card, pid, unix_ms, status, oom_kills, reason, stopped_for=stopped_for, began_ns=ticks * TICK_NS
+    stop_reason = "" if entry is None else entry.stop_reason
+    survivor = RecoveredAttempt(
+        meta, pid, unix_ms, status, oom_kills, reason, stop_reason=stop_reason, started_ns=ticks * TICK_NS
     )
     init_pid = init_pid if init_pidfd >= 0 else 0
-    user = int(identity.get("user", 0))
-    return survivor, Found(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"), user)
+    uid = int(identity.get("user", 0))
+    return survivor, AdoptedProcesses(name, pid, pidfd, init_pid, init_pidfd, identity.get("net"), uid)
 
 
-def _opened(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) -> tuple[int, Verdict]:
+def _open_verified(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) -> tuple[int, Verdict]:
     """Open a pidfd, then verify that it is the recorded process. The pidfd is -1 unless the verdict is OURS."""
     if not pid:
         return -1, Verdict.GONE
@@ -243,36 +248,36 @@ def _opened(kernel: Kernel, pid: int, ticks: int, in_group: Callable[[], bool]) 
         pidfd = kernel.open_process(pid)
     except OSError:
         return -1, Verdict.GONE
-    verdict = judged(kernel.stat(pid), ticks, in_group)
+    verdict = classify_process(kernel.stat(pid), ticks, in_group)
     if verdict is not Verdict.OURS:
         kernel.close(pidfd)
         pidfd = -1
     return pidfd, verdict
 
 
-def _from_journal(attempt: _Remembered, boot_id: str) -> Survivor:
+def _from_journal(attempt: _JournalEntry, boot_id: str) -> RecoveredAttempt:
     """Recover an attempt that has no cgroup."""
     if attempt.exited is not None:
-        return _recorded(attempt.card, attempt.exited)
+        return _from_exit_record(attempt.meta, attempt.exited)
     if attempt.boot != boot_id:
-        status, reason = Status(None, None, REBOOTED), ""
+        status, reason = ExitStatus(None, None, REBOOTED), ""
     elif attempt.started_pid:
-        status, reason = Status(None, None, UNSEEN), ""
+        status, reason = ExitStatus(None, None, EXIT_UNOBSERVED), ""
     else:  # never forked: the cgroup exists from before the fork until the exit is durable
-        status, reason = Status(None, None, NOT_STARTED), "start-failed"
-    return Survivor(attempt.card, attempt.started_pid, 0, status, 0, reason)
+        status, reason = ExitStatus(None, None, NOT_STARTED), "start-failed"
+    return RecoveredAttempt(attempt.meta, attempt.started_pid, 0, status, 0, reason)
 
 
-def _recorded(card: Card, record: Record) -> Survivor:
+def _from_exit_record(meta: AttemptMeta, record: Record) -> RecoveredAttempt:
     ended = record.get("x", {})
     known = bool(ended.get("status_known"))
-    status = Status(
+    status = ExitStatus(
         ended.get("code") if known else None,
         ended.get("signal") if known else None,
         str(ended.get("detail", "")),
     )
-    return Survivor(
-        card,
+    return RecoveredAttempt(
+        meta,
         int(record.get("p", 0)),
         int(record.get("t", 0)),
         status,
@@ -282,17 +287,17 @@ def _recorded(card: Card, record: Record) -> Survivor:
     )
 
 
-def _compacted(journal: _Journal, survivors: list[Survivor], boot_id: str) -> list[Record]:
+def _rebuild_records(journal: _JournalState, survivors: list[RecoveredAttempt], boot_id: str) -> list[Record]:
     records: list[Record] = [{"k": "boot", "b": boot_id}, *_fences(journal)]
     for survivor in survivors:
-        card = survivor.card
-        remembered = journal.attempts.get(card.key)
-        if survivor.recorded and remembered is not None and remembered.exited is not None:
-            records.append(remembered.exited)
+        meta = survivor.meta
+        entry = journal.attempts.get(meta.key)
+        if survivor.recorded and entry is not None and entry.exited is not None:
+            records.append(entry.exited)
             continue
-        records.append({"k": "intent", **attempts.card_fields(card)})
+        records.append({"k": "intent", **attempts.meta_to_record(meta)})
         if survivor.pid:
-            records.append({"k": "started", "a": card.allocation, "e": card.epoch, "p": survivor.pid})
-        if survivor.stopped_for:
-            records.append({"k": "stop", "a": card.allocation, "e": card.epoch, "r": survivor.stopped_for})
+            records.append({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": survivor.pid})
+        if survivor.stop_reason:
+            records.append({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": survivor.stop_reason})
     return records

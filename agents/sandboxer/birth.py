@@ -13,7 +13,7 @@ from stat import S_ISDIR
 from typing import Final, NoReturn
 
 from agents.sandboxer import capabilities, init_image, linux, namespaces, network_link, seccomp, user_namespace
-from agents.sandboxer.meeting import GO, Meeting
+from agents.sandboxer.meeting import GO, SyncSocket
 
 EXEC_MARK: Final = b"."
 """Written to the report pipe just before exec. An empty pipe means that the process died earlier."""
@@ -22,23 +22,23 @@ REPARENT_CHECK_S: Final = 0.0002
 FAILED_STATUS: Final = 127
 OOM_SCORE_MIN: Final = 1
 """Lowest ``oom_score_adj`` for a workload. The node's own processes have 0."""
-WAITING_NAME: Final = "skerry-waits"
+PRE_EXEC_NAME: Final = "skerry-waits"
 """Name of a main process before exec. It tells a new sandboxer that the workload never ran."""
-STANDARD: Final = (0, 1, 2)
+STDIO: Final = (0, 1, 2)
 SIGNALS: Final = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
-ANYBODY_EXECUTES: Final = 0o111
-NOT_ROOT_HERE: Final = (
+EXECUTE_BITS: Final = 0o111
+UNPRIVILEGED_HINT: Final = (
     "; a workload is root in its sandbox, but an unprivileged user on the host:"
     " the executable and all its parent directories must be accessible to all users"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Means:
+class IsolationFeatures:
     """The isolation features that work on this machine."""
 
     namespaces: bool
-    user_namespace: bool = False
+    rootless: bool = False
     """Whether the sandboxer is rootless, and needs a user namespace in order to create the others."""
     capabilities: bool = False
     """Whether all capabilities can be dropped."""
@@ -46,7 +46,7 @@ class Means:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class SpawnConfig:
     """Everything that a workload's processes need between fork and exec."""
 
     command: tuple[str, ...]
@@ -54,116 +54,118 @@ class Plan:
     directory: str
     stdout: int
     stderr: int
-    join: Sequence[int]
+    cgroup_fds: Sequence[int]
     """Open ``cgroup.procs`` files."""
     die_with_parent: bool
     hostname: str = ""
     own_network: bool = False
-    wiring: network_link.Wiring | None = None
+    veth: network_link.VethConfig | None = None
     """Its connection to the bridge, or None for loopback only."""
-    memory_booked_bytes: int = 0
+    memory_request_bytes: int = 0
     """Its memory request, or 0 if it has none."""
     address_space_bytes: int = 0
     """RLIMIT_AS, used when no cgroup limits memory. 0 means unlimited."""
-    user: int = 0
+    uid: int = 0
     """Its host UID, or 0 if it has no user namespace."""
-    hidden: str = ""
+    data_dir: str = ""
     """The agent's data directory, masked except for `directory`. Used only with `uid`."""
-    claim: int = -1
+    uid_lock: int = -1
     """File descriptor of the UID block's lock, which init keeps open. Used only with `uid`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Ready:
+class SharedResources:
     """Resources that the sandboxer prepares once and shares with all its children."""
 
-    means: Means
-    null: int
-    image: int
+    features: IsolationFeatures
+    null_fd: int
+    init_fd: int
     """File descriptor of the init binary."""
-    files: tuple[int, int]
+    nofile_limit: tuple[int, int]
     """RLIMIT_NOFILE for workloads. The sandboxer raises its own."""
 
 
-def become_init(ready: Ready, plan: Plan, parent: int, helper: int, meeting: Meeting) -> NoReturn:
+def run_init(shared: SharedResources, config: SpawnConfig, parent: int, helper: int, sync: SyncSocket) -> NoReturn:
     """Run as PID 1 of a workload. `helper` is the PID of the rootless fork helper, or -1."""
     try:
-        _close_all_but(ready.null, ready.image, plan.claim, meeting.as_init())
-        if plan.user:
-            user_namespace.make(meeting)
-            os.set_inheritable(plan.claim, True)
-        if plan.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
-            _die_with(parent, helper)
+        _close_all_but(shared.null_fd, shared.init_fd, config.uid_lock, sync.as_init())
+        if config.uid:
+            user_namespace.create_userns(sync)
+            os.set_inheritable(config.uid_lock, True)
+        if config.die_with_parent:  # must follow the UID change, which clears PDEATHSIG
+            _die_with_parent(parent, helper)
         os.setsid()
         os.chdir("/")
-        for fd in STANDARD:
-            os.dup2(ready.null, fd, inheritable=True)
-        _default_signals()
+        for fd in STDIO:
+            os.dup2(shared.null_fd, fd, inheritable=True)
+        _reset_signals()
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel then reaps orphans in the namespace
-        if ready.means.capabilities:
-            capabilities.drop_all()
+        if shared.features.capabilities:
+            capabilities.drop_capabilities()
         linux.prctl(linux.PR_SET_DUMPABLE, 0)  # the workload may start before init execs its non-dumpable binary
-        if meeting.hear() == GO:
-            init_image.run(ready.image, plan.claim)
+        if sync.receive() == GO:
+            init_image.exec_init(shared.init_fd, config.uid_lock)
     finally:
         os._exit(FAILED_STATUS)
 
 
-def become_main(ready: Ready, plan: Plan, parent: int, gate: int, report: int, meeting: Meeting | None) -> NoReturn:
+def run_main(
+    shared: SharedResources, config: SpawnConfig, parent: int, gate: int, report: int, sync: SyncSocket | None
+) -> NoReturn:
     """Set up the sandbox, wait for `gate`, then exec the workload. `sync` is None if there is no init.
 
     Failures are written to `report`, a close-on-exec pipe. On success it carries only `EXEC_MARK`.
     """
-    course = _Course(plan.command[0])
+    progress = _SetupProgress(config.command[0])
     try:
-        if meeting is None:
-            if plan.die_with_parent:
-                _die_with(parent, -1)
+        if sync is None:
+            if config.die_with_parent:
+                _die_with_parent(parent, -1)
         else:
-            meeting.as_main()
+            sync.as_main()
         os.setsid()
         os.umask(0o022)
-        course.step = "joining its cgroups"
-        for fd in plan.join:
+        progress.step = "joining its cgroups"
+        for fd in config.cgroup_fds:
             os.write(fd, b"0")
-        if plan.memory_booked_bytes:
-            _rank(plan.memory_booked_bytes)
-        if ready.means.namespaces:
-            _leave(plan, course)
-        course.step = "setting limits"
-        _limit(ready, plan)
-        course.step = "opening its files"
-        os.chdir(plan.directory)
-        for fd, source in zip(STANDARD, (ready.null, plan.stdout, plan.stderr), strict=True):
+        if config.memory_request_bytes:
+            _set_oom_score(config.memory_request_bytes)
+        if shared.features.namespaces:
+            _enter_namespaces(config, progress)
+        progress.step = "setting limits"
+        _set_rlimits(shared, config)
+        progress.step = "opening its files"
+        os.chdir(config.directory)
+        for fd, source in zip(STDIO, (shared.null_fd, config.stdout, config.stderr), strict=True):
             os.dup2(source, fd, inheritable=True)
-        _default_signals()
-        linux.set_name(WAITING_NAME)
-        if meeting is not None and plan.user:
-            course.step = "entering its user namespace"
-            user_namespace.enter(meeting, plan.user)
-        course.step = "dropping privileges"
-        _give_up(ready.means)
+        _reset_signals()
+        linux.set_name(PRE_EXEC_NAME)
+        if sync is not None and config.uid:
+            progress.step = "entering its user namespace"
+            user_namespace.join_userns(sync, config.uid)
+        progress.step = "dropping privileges"
+        _drop_privileges(shared.features)
         if os.read(gate, 1) != b"g":
             os._exit(FAILED_STATUS)
-        if meeting is not None:
-            meeting.say(GO)
+        if sync is not None:
+            sync.send(GO)
         os.write(report, EXEC_MARK)
-        course.step = f"executing {plan.command[0]!r}"
-        os.execvpe(plan.command[0], plan.command, plan.env)  # noqa: S606 - what a sandboxer is for
+        progress.step = f"executing {config.command[0]!r}"
+        os.execvpe(config.command[0], config.command, config.env)  # noqa: S606 - what a sandboxer is for
     except BaseException as error:
         with contextlib.suppress(OSError):
-            os.write(report, json.dumps({"why": course.failure(error)}).encode()[:REPORT_BYTES_MAX])
+            os.write(report, json.dumps({"why": progress.failure(error)}).encode()[:REPORT_BYTES_MAX])
     finally:
         os._exit(FAILED_STATUS)
 
 
 @dataclass(slots=True)
-class _Course:
+class _SetupProgress:
     """The current setup step of a main process, for error messages."""
 
     program: str
     step: str = "preparing"
-    covered: str = ""
+    masked: str = ""
     """The host directory that was masked, if any."""
 
     def failure(self, error: BaseException) -> str:
@@ -178,59 +180,59 @@ class _Course:
             mode = os.stat(self.program).st_mode
         except OSError:
             mode = 0
-        hidden = isinstance(error, FileNotFoundError) and self.program.startswith(f"{self.covered}/")
+        hidden = isinstance(error, FileNotFoundError) and self.program.startswith(f"{self.masked}/")
         if S_ISDIR(mode):
             return "; it is a directory"
-        if mode and not mode & ANYBODY_EXECUTES:
+        if mode and not mode & EXECUTE_BITS:
             return "; the file is not executable (chmod +x)"
         if mode and isinstance(error, FileNotFoundError):
             return "; the file exists, but its interpreter or loader does not"
         if error.errno == errno.ENOEXEC:
             return "; it is neither a binary for this architecture nor a script that begins with #!"
-        return NOT_ROOT_HERE if self.covered and (isinstance(error, PermissionError) or hidden) else ""
+        return UNPRIVILEGED_HINT if self.masked and (isinstance(error, PermissionError) or hidden) else ""
 
 
-def _leave(plan: Plan, course: _Course) -> None:
+def _enter_namespaces(config: SpawnConfig, progress: _SetupProgress) -> None:
     """Unshare the host's namespaces, set up the network and mask the data directory."""
-    course.step = "opening netlink on the host"
-    outside = network_link.Link() if plan.wiring else None
-    course.step = "creating its namespaces"
-    namespaces.enter(plan.hostname, network=plan.own_network)
-    course.step = "setting up its network"
-    if plan.own_network:
-        network_link.furnish(plan.wiring, outside)
-    if plan.user:
-        course.step = "masking the data directory"
-        course.covered = namespaces.cover(plan.hidden, plan.directory)
+    progress.step = "opening netlink on the host"
+    host_netlink = network_link.Netlink() if config.veth else None
+    progress.step = "creating its namespaces"
+    namespaces.enter(config.hostname, network=config.own_network)
+    progress.step = "setting up its network"
+    if config.own_network:
+        network_link.configure_namespace(config.veth, host_netlink)
+    if config.uid:
+        progress.step = "masking the data directory"
+        progress.masked = namespaces.mask_directory(config.data_dir, config.directory)
 
 
-def _limit(ready: Ready, plan: Plan) -> None:
-    resource.setrlimit(resource.RLIMIT_NOFILE, ready.files)
+def _set_rlimits(shared: SharedResources, config: SpawnConfig) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, shared.nofile_limit)
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    if plan.address_space_bytes:
-        resource.setrlimit(resource.RLIMIT_AS, (plan.address_space_bytes, plan.address_space_bytes))
+    if config.address_space_bytes:
+        resource.setrlimit(resource.RLIMIT_AS, (config.address_space_bytes, config.address_space_bytes))
 
 
-def _rank(booked_bytes: int) -> None:
+def _set_oom_score(request_bytes: int) -> None:
     """Set ``oom_score_adj`` so that the workload furthest above its memory request is killed first.
 
     The OOM killer picks the highest sum of usage and adjustment, both in thousandths of total memory.
     """
-    score = max(OOM_SCORE_MIN, 1000 - 1000 * booked_bytes // linux.memory_bytes())
+    score = max(OOM_SCORE_MIN, 1000 - 1000 * request_bytes // linux.memory_bytes())
     with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
         file.write(str(score))  # if this is not permitted, usage alone decides
 
 
-def _give_up(means: Means) -> None:
+def _drop_privileges(features: IsolationFeatures) -> None:
     """Drop capabilities, set no_new_privs and install the seccomp filter."""
-    if means.capabilities:
-        capabilities.drop_all()
+    if features.capabilities:
+        capabilities.drop_capabilities()
     linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
-    if means.filter is not None:
-        means.filter.install()
+    if features.filter is not None:
+        features.filter.install()
 
 
-def _die_with(parent: int, helper: int) -> None:
+def _die_with_parent(parent: int, helper: int) -> None:
     """Arrange to be killed when the sandboxer dies, and exit now if it already has.
 
     getppid() returns 0 across a PID namespace, so the parent is read from the host's /proc. A child of the fork helper
@@ -244,7 +246,7 @@ def _die_with(parent: int, helper: int) -> None:
         os._exit(FAILED_STATUS)
 
 
-def _default_signals() -> None:
+def _reset_signals() -> None:
     """Reset signal handlers and the signal mask. Ignored and blocked signals would survive exec."""
     for number in SIGNALS:
         with contextlib.suppress(OSError, ValueError):
@@ -254,7 +256,7 @@ def _default_signals() -> None:
 
 def _close_all_but(*kept: int) -> None:
     """Close all file descriptors except stdio and `kept`, so that init holds no sockets or pipes open."""
-    last = STANDARD[-1]
+    last = STDIO[-1]
     for fd in (*sorted(fd for fd in kept if fd > last), os.sysconf("SC_OPEN_MAX")):
         os.closerange(last + 1, fd)
         last = fd

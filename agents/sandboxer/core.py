@@ -24,9 +24,9 @@ from typing import Any, Final
 
 from agents.sandboxer import events as ev
 from agents.sandboxer import fence, terms
-from agents.sandboxer.attempt import Attempt, State, card_fields, conclude, exit_fields, record_of
+from agents.sandboxer.attempt import Attempt, AttemptState, meta_to_record, exit_reason, exit_fields, client_record
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.spec import STOP, Card, Key
+from agents.sandboxer.spec import STOP, AttemptMeta, Key
 
 MS_NS: Final = 1_000_000
 KILL_REPEAT_NS: Final = 1_000 * MS_NS
@@ -34,25 +34,27 @@ EXITED_MAX: Final = 4096
 """Maximum exited records kept if the agent never forgets them. The oldest are dropped first."""
 
 
-class Core:
+class SandboxCore:
     """State of all attempts on a node. `step` consumes one event and returns the effects to execute, in order."""
 
-    def __init__(self, memory: ev.Memory, now_ns: int) -> None:
-        self._floors = dict(memory.floors)
+    def __init__(self, recovered: ev.RecoveredState, now_ns: int) -> None:
+        self._floors = dict(recovered.floors)
         self._attempts: dict[Key, Attempt] = {}
-        self._past: dict[Key, Attempt] = {}
+        self._released: dict[Key, Attempt] = {}
         """Exited attempts whose cgroups are released. Kept separately so that `step` does not scan them."""
         self._sequence = 0
         self._journal_sequence = 0
-        self._durable = 0
+        self._durable_sequence = 0
         self._journal_error = ""
-        self._shutdown: list[ev.Caller] | None = None
+        self._shutdown_callers: list[ev.Caller] | None = None
         self._finished = False
-        self._lease = memory.lease
-        self._lease_over = True
+        self._lease = recovered.lease
+        self._lease_expired = True
         """Whether the expiry of `_lease` has already been handled."""
-        self._born = [effect for survivor in memory.survivors for effect in self._restore(survivor, now_ns)]
-        self._born += self._begin_lease(now_ns)
+        self._recovery_effects = [
+            effect for survivor in recovered.attempts for effect in self._restore(survivor, now_ns)
+        ]
+        self._recovery_effects += self._arm_lease(now_ns)
 
     # -- views ------------------------------------------------------------------------------------
 
@@ -61,16 +63,16 @@ class Core:
         """Sequence number of the last announced change."""
         return self._sequence
 
-    def birth_effects(self) -> list[ev.Effect]:
+    def recovery_effects(self) -> list[ev.Effect]:
         """Return the effects of recovery. Execute them once, before the first event."""
-        born, self._born = self._born, []
-        return born
+        effects, self._recovery_effects = self._recovery_effects, []
+        return effects
 
     def next_deadline_ns(self) -> int | None:
         """Return when the next `Tick` is due, or None."""
-        deadlines = [a.deadline_ns for a in self._attempts.values() if a.deadline_ns is not None]
-        deadlines += [a.over_ns for a in self._attempts.values() if a.over_ns is not None]
-        if not self._lease_over:
+        deadlines = [a.kill_at_ns for a in self._attempts.values() if a.kill_at_ns is not None]
+        deadlines += [a.timeout_at_ns for a in self._attempts.values() if a.timeout_at_ns is not None]
+        if not self._lease_expired:
             deadlines.append(self._lease.deadline_ns)
         return min(deadlines, default=None)
 
@@ -81,11 +83,11 @@ class Core:
 
     def records(self) -> list[dict[str, Any]]:
         """Return the client record of every attempt. The runtime adds the cgroup and output paths."""
-        return [record_of(attempt) for attempt in (*self._past.values(), *self._attempts.values())]
+        return [client_record(attempt) for attempt in (*self._released.values(), *self._attempts.values())]
 
     def live(self) -> list[Key]:
         """Return the attempts that have not exited."""
-        return [key for key, a in self._attempts.items() if a.state is not State.EXITED]
+        return [key for key, a in self._attempts.items() if a.state is not AttemptState.EXITED]
 
     def floor(self, allocation: str) -> int:
         """Return the highest fenced epoch of `allocation`. Only higher epochs may start."""
@@ -96,156 +98,160 @@ class Core:
     def step(self, event: ev.Event, now_ns: int) -> list[ev.Effect]:
         """Apply one event and return its effects. `now_ns` must be monotonic."""
         match event:
-            case ev.StartAsked():
+            case ev.StartRequested():
                 effects = self._start(event, now_ns)
-            case ev.RenewAsked():
+            case ev.RenewRequested():
                 effects = self._renew(event, now_ns)
-            case ev.StopAsked():
+            case ev.StopRequested():
                 effects = self._stop(event, now_ns)
-            case ev.ForgetAsked():
+            case ev.ForgetRequested():
                 effects = self._forget(event)
-            case ev.ShutdownAsked():
+            case ev.ShutdownRequested():
                 effects = self._begin_shutdown(event, now_ns)
             case ev.Journaled():
                 effects = self._journaled(event.sequence, now_ns)
             case ev.JournalFailed():
-                effects = self._journal_failed(event.why)
+                effects = self._journal_failed(event.reason)
             case ev.JournalRecovered():
                 self._journal_error = ""
                 effects = []
             case ev.Tick():
                 effects = self._tick(now_ns)
             case _:
-                effects = self._about_one(event, now_ns)
+                effects = self._attempt_event(event, now_ns)
         return effects + self._finish_if_done()
 
-    def _about_one(
+    def _attempt_event(
         self,
         event: (
-            ev.Spawned | ev.Executed | ev.StartFailed | ev.StartBarred | ev.MainExited | ev.OomSeen | ev.GroupEmpty
+            ev.Spawned | ev.Executed | ev.StartFailed | ev.StartFenced | ev.MainExited | ev.OomKilled | ev.CgroupEmpty
         ),
         now_ns: int,
     ) -> list[ev.Effect]:
         attempt = self._attempts.get(event.key)
-        if attempt is None or attempt.state is State.EXITED:
+        if attempt is None or attempt.state is AttemptState.EXITED:
             return []
         match event:
             case ev.Spawned():
                 attempt.pid, attempt.unix_ms = event.pid, event.unix_ms
-                attempt.over_ns = _over_ns(attempt.card, now_ns)
+                attempt.timeout_at_ns = _timeout_at_ns(attempt.meta, now_ns)
                 return []
             case ev.Executed():
                 return self._executed(attempt)
             case ev.StartFailed():
-                return self._start_failed(attempt, event.why, now_ns)
-            case ev.StartBarred():
-                attempt.stopped_for = attempt.stopped_for or terms.LEASE
+                return self._start_failed(attempt, event.reason, now_ns)
+            case ev.StartFenced():
+                attempt.stop_reason = attempt.stop_reason or terms.LEASE
                 return self._drain(attempt, now_ns)
             case ev.MainExited():
                 attempt.oom_kills = max(attempt.oom_kills, event.oom_kills)
                 return self._main_exited(attempt, event.status, now_ns)
-            case ev.OomSeen():
+            case ev.OomKilled():
                 return self._oom(attempt, event.oom_kills, now_ns)
-            case ev.GroupEmpty():
-                return self._ended(attempt)
+            case ev.CgroupEmpty():
+                return self._finish_attempt(attempt)
 
     # -- starting ---------------------------------------------------------------------------------
 
-    def _start(self, event: ev.StartAsked, now_ns: int) -> list[ev.Effect]:
-        card = event.spec.card
-        known = self._find(card.key)
-        if known is not None:
-            return self._start_again(event, known)
-        refusal = self._refusal(event, now_ns)
-        if refusal is not None:
-            return [refusal]
-        attempt = Attempt(card, State.PENDING, spec=event.spec, floor_before=self.floor(card.allocation))
-        attempt.waiting.append(event.caller)
-        self._attempts[card.key] = attempt
-        self._floors[card.allocation] = card.epoch
-        intent = self._journal({"k": "intent", **card_fields(card)})
-        attempt.intent = intent.sequence
+    def _start(self, event: ev.StartRequested, now_ns: int) -> list[ev.Effect]:
+        meta = event.spec.meta
+        existing = self._find(meta.key)
+        if existing is not None:
+            return self._repeated_start(event, existing)
+        rejection = self._check_start(event, now_ns)
+        if rejection is not None:
+            return [rejection]
+        attempt = Attempt(meta, AttemptState.PENDING, spec=event.spec, floor_before=self.floor(meta.allocation))
+        attempt.waiters.append(event.caller)
+        self._attempts[meta.key] = attempt
+        self._floors[meta.allocation] = meta.epoch
+        intent = self._journal({"k": "intent", **meta_to_record(meta)})
+        attempt.intent_sequence = intent.sequence
         return [intent]
 
-    def _start_again(self, event: ev.StartAsked, known: Attempt) -> list[ev.Effect]:
-        if known.card.digest != event.spec.card.digest:
-            message = f"{known.card.allocation} epoch {known.card.epoch} was already started with a different spec"
-            return [ev.Refuse(event.caller, terms.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
-        if known.state in (State.PENDING, State.SPAWNED):
-            known.waiting.append(event.caller)
+    def _repeated_start(self, event: ev.StartRequested, existing: Attempt) -> list[ev.Effect]:
+        if existing.meta.digest != event.spec.meta.digest:
+            message = (
+                f"{existing.meta.allocation} epoch {existing.meta.epoch} was already started with a different spec"
+            )
+            return [ev.Reject(event.caller, terms.SPEC_CHANGED, message, "a changed job needs a new epoch", False)]
+        if existing.state in (AttemptState.PENDING, AttemptState.SPAWNED):
+            existing.waiters.append(event.caller)
             return []
-        return [ev.Reply(event.caller, {"record": record_of(known)})]
+        return [ev.Reply(event.caller, {"record": client_record(existing)})]
 
-    def _refusal(self, event: ev.StartAsked, now_ns: int) -> ev.Refuse | None:
-        card, caller = event.spec.card, event.caller
-        if self._shutdown is not None:
-            return ev.Refuse(caller, terms.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
-        floor = self.floor(card.allocation)
-        if card.epoch <= floor:
-            message = f"epoch {card.epoch} of {card.allocation} is fenced by epoch {floor}"
-            return ev.Refuse(caller, terms.STALE_EPOCH, message, "fetch the current desired state", False)
-        if any(a.card.allocation == card.allocation and a.state is not State.EXITED for a in self._attempts.values()):
-            message = f"an older attempt of {card.allocation} still runs"
-            return ev.Refuse(caller, terms.EPOCH_BUSY, message, "stop it, and start after its exit", True)
-        if not fence.may_run(self._lease, card.on_disconnect, event.registration, now_ns):
-            message = f"{card.allocation} needs a valid lease for registration {event.registration}"
-            return ev.Refuse(caller, terms.NO_LEASE, message, "retry once the lease is confirmed", True)
+    def _check_start(self, event: ev.StartRequested, now_ns: int) -> ev.Reject | None:
+        meta, caller = event.spec.meta, event.caller
+        if self._shutdown_callers is not None:
+            return ev.Reject(caller, terms.SHUTTING_DOWN, "the sandboxer is shutting down", "reconnect", True)
+        floor = self.floor(meta.allocation)
+        if meta.epoch <= floor:
+            message = f"epoch {meta.epoch} of {meta.allocation} is fenced by epoch {floor}"
+            return ev.Reject(caller, terms.STALE_EPOCH, message, "fetch the current desired state", False)
+        if any(
+            a.meta.allocation == meta.allocation and a.state is not AttemptState.EXITED for a in self._attempts.values()
+        ):
+            message = f"an older attempt of {meta.allocation} still runs"
+            return ev.Reject(caller, terms.EPOCH_BUSY, message, "stop it, and start after its exit", True)
+        if not fence.may_run(self._lease, meta.on_disconnect, event.registration, now_ns):
+            message = f"{meta.allocation} needs a valid lease for registration {event.registration}"
+            return ev.Reject(caller, terms.LEASE_REQUIRED, message, "retry once the lease is confirmed", True)
         if self._journal_error:
             message = f"the journal cannot be written: {self._journal_error}"
-            return ev.Refuse(caller, terms.JOURNAL_FAILED, message, "free or repair the node's disk", True)
+            return ev.Reject(caller, terms.JOURNAL_FAILED, message, "free or repair the node's disk", True)
         return None
 
     def _journaled(self, sequence: int, now_ns: int) -> list[ev.Effect]:
-        self._durable = max(self._durable, sequence)
-        effects = self._lease_runs_out(now_ns)
+        self._durable_sequence = max(self._durable_sequence, sequence)
+        effects = self._check_lease_expiry(now_ns)
         for attempt in self._attempts.values():
-            if attempt.state is State.PENDING and attempt.intent <= self._durable:
+            if attempt.state is AttemptState.PENDING and attempt.intent_sequence <= self._durable_sequence:
                 assert attempt.spec is not None, "a pending attempt has its specification"
-                attempt.state = State.SPAWNED
+                attempt.state = AttemptState.SPAWNED
                 effects.append(ev.Spawn(attempt.spec))
-        return effects + self._release_recorded()
+        return effects + self._release_durable_exits()
 
-    def _journal_failed(self, why: str) -> list[ev.Effect]:
-        self._journal_error = why
+    def _journal_failed(self, reason: str) -> list[ev.Effect]:
+        self._journal_error = reason
         effects: list[ev.Effect] = []
         for key, attempt in list(self._attempts.items()):
-            if attempt.state is not State.PENDING:
+            if attempt.state is not AttemptState.PENDING:
                 continue
             del self._attempts[key]
-            if self._floors.get(attempt.card.allocation) == attempt.card.epoch:
-                self._floors[attempt.card.allocation] = attempt.floor_before
-            message = f"the journal cannot be written: {why}"
-            for caller in attempt.waiting:
-                effects.append(ev.Refuse(caller, terms.JOURNAL_FAILED, message, "free or repair the disk", True))
-        return effects + self._release_recorded()
+            if self._floors.get(attempt.meta.allocation) == attempt.meta.epoch:
+                self._floors[attempt.meta.allocation] = attempt.floor_before
+            message = f"the journal cannot be written: {reason}"
+            for caller in attempt.waiters:
+                effects.append(ev.Reject(caller, terms.JOURNAL_FAILED, message, "free or repair the disk", True))
+        return effects + self._release_durable_exits()
 
     def _executed(self, attempt: Attempt) -> list[ev.Effect]:
-        if attempt.state is not State.SPAWNED:
+        if attempt.state is not AttemptState.SPAWNED:
             return []
-        attempt.state = State.STOPPING if attempt.stopped_for else State.RUNNING
-        card = attempt.card
-        started = self._journal({"k": "started", "a": card.allocation, "e": card.epoch, "p": attempt.pid})
-        return [started, self._announce("started", attempt), *self._answer_waiting(attempt)]
+        attempt.state = AttemptState.STOPPING if attempt.stop_reason else AttemptState.RUNNING
+        meta = attempt.meta
+        started = self._journal({"k": "started", "a": meta.allocation, "e": meta.epoch, "p": attempt.pid})
+        return [started, self._announce("started", attempt), *self._reply_to_waiters(attempt)]
 
-    def _start_failed(self, attempt: Attempt, why: str, now_ns: int) -> list[ev.Effect]:
-        attempt.failure = attempt.failure or why
+    def _start_failed(self, attempt: Attempt, reason: str, now_ns: int) -> list[ev.Effect]:
+        attempt.failure = attempt.failure or reason
         return self._drain(attempt, now_ns)
 
-    def _answer_waiting(self, attempt: Attempt) -> list[ev.Effect]:
-        callers, attempt.waiting = attempt.waiting, []
-        return [ev.Reply(caller, {"record": record_of(attempt)}) for caller in callers]
+    def _reply_to_waiters(self, attempt: Attempt) -> list[ev.Effect]:
+        callers, attempt.waiters = attempt.waiters, []
+        return [ev.Reply(caller, {"record": client_record(attempt)}) for caller in callers]
 
     # -- stopping ---------------------------------------------------------------------------------
 
-    def _stop(self, event: ev.StopAsked, now_ns: int) -> list[ev.Effect]:
+    def _stop(self, event: ev.StopRequested, now_ns: int) -> list[ev.Effect]:
         effects = self._fence(event.allocation, event.epoch)
         newest: Attempt | None = None
-        for attempt in (*self._past.values(), *self._attempts.values()):
-            if attempt.card.allocation == event.allocation and attempt.card.epoch <= event.epoch:
-                grace_ms = attempt.card.grace_ms if event.grace_ms is None else event.grace_ms
+        for attempt in (*self._released.values(), *self._attempts.values()):
+            if attempt.meta.allocation == event.allocation and attempt.meta.epoch <= event.epoch:
+                grace_ms = attempt.meta.grace_ms if event.grace_ms is None else event.grace_ms
                 effects += self._order_stop(attempt, grace_ms, now_ns)
-                newest = attempt if newest is None or attempt.card.epoch > newest.card.epoch else newest
-        effects.append(ev.Reply(event.caller, {"record": None if newest is None else record_of(newest)}))
+                newest = attempt if newest is None or attempt.meta.epoch > newest.meta.epoch else newest
+        effects.append(ev.Reply(event.caller, {"record": None if newest is None else client_record(newest)}))
         return effects
 
     def _fence(self, allocation: str, epoch: int) -> list[ev.Effect]:
@@ -254,92 +260,92 @@ class Core:
         if raised:
             self._floors[allocation] = epoch
         for attempt in self._attempts.values():
-            pending = attempt.state is State.PENDING and attempt.card.allocation == allocation
+            pending = attempt.state is AttemptState.PENDING and attempt.meta.allocation == allocation
             if pending and epoch > attempt.floor_before:
                 attempt.floor_before, raised = epoch, True
         return [self._journal({"k": "fence", "a": allocation, "e": epoch})] if raised else []
 
-    def _order_stop(self, attempt: Attempt, grace_ms: int, now_ns: int, why: str = terms.STOPPED) -> list[ev.Effect]:
-        if attempt.state is State.EXITED or attempt.state is State.DRAINING:
+    def _order_stop(self, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = terms.STOPPED) -> list[ev.Effect]:
+        if attempt.state is AttemptState.EXITED or attempt.state is AttemptState.DRAINING:
             return []
-        first, attempt.stopped_for = not attempt.stopped_for, attempt.stopped_for or why
-        if attempt.state is State.PENDING:
-            return self._ended(attempt)
+        first, attempt.stop_reason = not attempt.stop_reason, attempt.stop_reason or reason
+        if attempt.state is AttemptState.PENDING:
+            return self._finish_attempt(attempt)
         effects: list[ev.Effect] = []
         if first:
-            card = attempt.card
-            effects.append(self._journal({"k": "stop", "a": card.allocation, "e": card.epoch, "r": why}))
-            if attempt.state is State.RUNNING:
-                attempt.state = State.STOPPING
+            meta = attempt.meta
+            effects.append(self._journal({"k": "stop", "a": meta.allocation, "e": meta.epoch, "r": reason}))
+            if attempt.state is AttemptState.RUNNING:
+                attempt.state = AttemptState.STOPPING
             effects.append(self._announce("stopping", attempt))
         deadline = now_ns + grace_ms * MS_NS
         if not attempt.killed:
-            attempt.deadline_ns = deadline if attempt.deadline_ns is None else min(attempt.deadline_ns, deadline)
+            attempt.kill_at_ns = deadline if attempt.kill_at_ns is None else min(attempt.kill_at_ns, deadline)
             if grace_ms == 0:
                 effects += self._kill(attempt, now_ns)
             elif first:
-                effects.append(ev.Terminate(attempt.card.key))
+                effects.append(ev.Terminate(attempt.meta.key))
         return effects
 
     def _kill(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
         attempt.killed = True
-        attempt.deadline_ns = now_ns + KILL_REPEAT_NS
-        return [ev.Kill(attempt.card.key)]
+        attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
+        return [ev.Kill(attempt.meta.key)]
 
     def _tick(self, now_ns: int) -> list[ev.Effect]:
-        effects = self._lease_runs_out(now_ns)
+        effects = self._check_lease_expiry(now_ns)
         for attempt in self._attempts.values():
-            if attempt.over_ns is not None and attempt.over_ns <= now_ns:
+            if attempt.timeout_at_ns is not None and attempt.timeout_at_ns <= now_ns:
                 effects += self._time_out(attempt, now_ns)
-            if attempt.deadline_ns is not None and attempt.deadline_ns <= now_ns:
+            if attempt.kill_at_ns is not None and attempt.kill_at_ns <= now_ns:
                 effects += self._kill(attempt, now_ns)
         return effects
 
     def _time_out(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
         """Stop an attempt that exceeded its active deadline, unless it is already stopping."""
-        attempt.over_ns = None
-        if attempt.stopped_for or attempt.killed or attempt.state in (State.DRAINING, State.EXITED):
+        attempt.timeout_at_ns = None
+        if attempt.stop_reason or attempt.killed or attempt.state in (AttemptState.DRAINING, AttemptState.EXITED):
             return []
-        told = ev.TimedOut(record_of(attempt), attempt.card.active_deadline_ms)
-        return [told, *self._order_stop(attempt, attempt.card.grace_ms, now_ns, terms.TIMEOUT)]
+        trace_effect = ev.TimedOut(client_record(attempt), attempt.meta.active_deadline_ms)
+        return [trace_effect, *self._order_stop(attempt, attempt.meta.grace_ms, now_ns, terms.TIMEOUT)]
 
     # -- the lease --------------------------------------------------------------------------------
 
-    def _renew(self, event: ev.RenewAsked, now_ns: int) -> list[ev.Effect]:
+    def _renew(self, event: ev.RenewRequested, now_ns: int) -> list[ev.Effect]:
         """Apply a renewal. Expiry is handled first, so a late renewal cannot save workloads that were due to stop."""
-        effects = self._lease_runs_out(now_ns)
+        effects = self._check_lease_expiry(now_ns)
         renewed = self._lease.renewed(event.deadline_ns, event.registration)
         if renewed != self._lease:
             self._lease = renewed
-            effects.append(ev.KeepLease(renewed))
-            self._lease_over = self._lease_over and not renewed.lasts(now_ns)
+            effects.append(ev.SaveLease(renewed))
+            self._lease_expired = self._lease_expired and not renewed.is_valid(now_ns)
         return [*effects, ev.Reply(event.caller, {})]
 
-    def _begin_lease(self, now_ns: int) -> list[ev.Effect]:
+    def _arm_lease(self, now_ns: int) -> list[ev.Effect]:
         """Arm the recovered lease. If it is missing or expired, adopted ``stop`` workloads are stopped now."""
-        self._lease_over = False
-        return self._lease_runs_out(now_ns)
+        self._lease_expired = False
+        return self._check_lease_expiry(now_ns)
 
-    def _lease_runs_out(self, now_ns: int) -> list[ev.Effect]:
+    def _check_lease_expiry(self, now_ns: int) -> list[ev.Effect]:
         """If the lease just expired, stop every ``on_disconnect: stop`` attempt, including pending ones."""
-        if self._lease_over or self._lease.lasts(now_ns):
+        if self._lease_expired or self._lease.is_valid(now_ns):
             return []
-        self._lease_over = True
+        self._lease_expired = True
         effects: list[ev.Effect] = []
         fenced = 0
         for attempt in list(self._attempts.values()):
-            if attempt.card.on_disconnect == STOP and attempt.state not in (State.EXITED, State.DRAINING):
+            if attempt.meta.on_disconnect == STOP and attempt.state not in (AttemptState.EXITED, AttemptState.DRAINING):
                 fenced += 1
                 effects += self._fence_by_lease(attempt, now_ns)
         if fenced or self._lease.deadline_ns:
-            effects.insert(0, ev.LeaseOver(self._lease.deadline_ns, fenced))
+            effects.insert(0, ev.LeaseExpired(self._lease.deadline_ns, fenced))
         return effects
 
     def _fence_by_lease(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
-        kill_ns = self._lease.deadline_ns + attempt.card.grace_ms * MS_NS
+        kill_ns = self._lease.deadline_ns + attempt.meta.grace_ms * MS_NS
         left_ms = max(0, kill_ns - now_ns) // MS_NS
-        told = ev.Fenced(record_of(attempt), self._lease.deadline_ns)
-        return [told, *self._order_stop(attempt, left_ms, now_ns, terms.LEASE)]
+        trace_effect = ev.Fenced(client_record(attempt), self._lease.deadline_ns)
+        return [trace_effect, *self._order_stop(attempt, left_ms, now_ns, terms.LEASE)]
 
     # -- ending -----------------------------------------------------------------------------------
 
@@ -348,139 +354,139 @@ class Core:
             return []
         first, attempt.oom_kills = attempt.oom_kills == 0, oom_kills
         effects: list[ev.Effect] = [self._announce("oom", attempt)] if first else []
-        if attempt.state is State.DRAINING:
+        if attempt.state is AttemptState.DRAINING:
             return effects
         # The OOM killer chose one process. Kill the whole workload, as memory.oom.group does on cgroup v2.
         return effects + self._kill(attempt, now_ns)
 
-    def _main_exited(self, attempt: Attempt, status: ev.Status, now_ns: int) -> list[ev.Effect]:
+    def _main_exited(self, attempt: Attempt, status: ev.ExitStatus, now_ns: int) -> list[ev.Effect]:
         if attempt.status is None:
             attempt.status = status
         return self._drain(attempt, now_ns)
 
     def _drain(self, attempt: Attempt, now_ns: int) -> list[ev.Effect]:
         """Kill the remaining processes after the main process exited or failed to start."""
-        if attempt.state is State.DRAINING:
+        if attempt.state is AttemptState.DRAINING:
             return []
-        attempt.state = State.DRAINING
-        attempt.deadline_ns = now_ns + KILL_REPEAT_NS
-        attempt.reason = conclude(attempt)
-        return [ev.Kill(attempt.card.key)]
+        attempt.state = AttemptState.DRAINING
+        attempt.kill_at_ns = now_ns + KILL_REPEAT_NS
+        attempt.reason = exit_reason(attempt)
+        return [ev.Kill(attempt.meta.key)]
 
-    def _ended(self, attempt: Attempt) -> list[ev.Effect]:
-        if attempt.state is not State.DRAINING:
-            attempt.reason = conclude(attempt)
-        attempt.state = State.EXITED
-        attempt.deadline_ns = None
+    def _finish_attempt(self, attempt: Attempt) -> list[ev.Effect]:
+        if attempt.state is not AttemptState.DRAINING:
+            attempt.reason = exit_reason(attempt)
+        attempt.state = AttemptState.EXITED
+        attempt.kill_at_ns = None
         attempt.spec = None
         announced = self._announce("exited", attempt)
         exited = self._journal(
             {
                 "k": "exited",
-                **card_fields(attempt.card),
+                **meta_to_record(attempt.meta),
                 "p": attempt.pid,
                 "t": attempt.unix_ms,
                 "o": attempt.oom_kills,
                 "x": exit_fields(attempt),
             }
         )
-        attempt.exit_record = exited.sequence
-        effects = [exited, announced, *self._answer_waiting(attempt)]
-        return effects + (self._release_recorded() if self._journal_error else [])
+        attempt.exit_sequence = exited.sequence
+        effects = [exited, announced, *self._reply_to_waiters(attempt)]
+        return effects + (self._release_durable_exits() if self._journal_error else [])
 
-    def _release_recorded(self) -> list[ev.Effect]:
+    def _release_durable_exits(self) -> list[ev.Effect]:
         effects: list[ev.Effect] = []
         for key, attempt in list(self._attempts.items()):
-            due = attempt.exit_record <= self._durable or self._journal_error
-            if attempt.state is State.EXITED and not attempt.released and due:
+            due = attempt.exit_sequence <= self._durable_sequence or self._journal_error
+            if attempt.state is AttemptState.EXITED and not attempt.released and due:
                 attempt.released = True
-                self._past[key] = self._attempts.pop(key)
+                self._released[key] = self._attempts.pop(key)
                 effects.append(ev.Release(key))
                 if attempt.forgotten:
                     effects += self._drop(attempt)
         return effects + self._trim()
 
-    def _forget(self, event: ev.ForgetAsked) -> list[ev.Effect]:
+    def _forget(self, event: ev.ForgetRequested) -> list[ev.Effect]:
         key = (event.allocation, event.epoch)
         attempt = self._find(key)
         if attempt is None:
             return [ev.Reply(event.caller, {})]
-        if attempt.state is not State.EXITED:
+        if attempt.state is not AttemptState.EXITED:
             message = f"{event.allocation} epoch {event.epoch} has not exited"
-            return [ev.Refuse(event.caller, terms.NOT_EXITED, message, "stop it first", False)]
+            return [ev.Reject(event.caller, terms.NOT_EXITED, message, "stop it first", False)]
         attempt.forgotten = True
         return [*(self._drop(attempt) if attempt.released else []), ev.Reply(event.caller, {})]
 
     def _drop(self, attempt: Attempt) -> list[ev.Effect]:
-        card = attempt.card
-        del self._past[card.key]
-        return [self._journal({"k": "forget", "a": card.allocation, "e": card.epoch}), ev.Discard(card.key)]
+        meta = attempt.meta
+        del self._released[meta.key]
+        return [self._journal({"k": "forget", "a": meta.allocation, "e": meta.epoch}), ev.Discard(meta.key)]
 
     def _trim(self) -> list[ev.Effect]:
-        surplus = list(self._past.values())[: max(0, len(self._past) - EXITED_MAX)]
+        surplus = list(self._released.values())[: max(0, len(self._released) - EXITED_MAX)]
         return [effect for attempt in surplus for effect in self._drop(attempt)]
 
     def _find(self, key: Key) -> Attempt | None:
-        return self._attempts.get(key) or self._past.get(key)
+        return self._attempts.get(key) or self._released.get(key)
 
     # -- shutting down ----------------------------------------------------------------------------
 
-    def _begin_shutdown(self, event: ev.ShutdownAsked, now_ns: int) -> list[ev.Effect]:
+    def _begin_shutdown(self, event: ev.ShutdownRequested, now_ns: int) -> list[ev.Effect]:
         callers = [] if event.caller is None else [event.caller]
         if not event.stop_workloads:
             self._finished = True
             return [ev.Finish(False, tuple(callers))]
         effects: list[ev.Effect] = []
-        self._shutdown = [*(self._shutdown or []), *callers]
+        self._shutdown_callers = [*(self._shutdown_callers or []), *callers]
         for attempt in list(self._attempts.values()):
-            effects += self._order_stop(attempt, attempt.card.grace_ms, now_ns)
+            effects += self._order_stop(attempt, attempt.meta.grace_ms, now_ns)
         return effects
 
     def _finish_if_done(self) -> list[ev.Effect]:
-        if self._shutdown is None or self._finished or self.live():
+        if self._shutdown_callers is None or self._finished or self.live():
             return []
-        if not self._journal_error and self._journal_sequence > self._durable:
+        if not self._journal_error and self._journal_sequence > self._durable_sequence:
             return []
         self._finished = True
-        return [ev.Finish(True, tuple(self._shutdown))]
+        return [ev.Finish(True, tuple(self._shutdown_callers))]
 
     # -- helpers ----------------------------------------------------------------------------------
 
-    def _restore(self, survivor: ev.Survivor, now_ns: int) -> list[ev.Effect]:
-        card = survivor.card
-        attempt = Attempt(card, State.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
+    def _restore(self, survivor: ev.RecoveredAttempt, now_ns: int) -> list[ev.Effect]:
+        meta = survivor.meta
+        attempt = Attempt(meta, AttemptState.RUNNING, pid=survivor.pid, unix_ms=survivor.unix_ms, adopted=True)
         attempt.oom_kills = survivor.oom_kills
-        attempt.over_ns = _over_ns(card, survivor.began_ns)
-        self._attempts[card.key] = attempt
-        self._floors[card.allocation] = max(self.floor(card.allocation), card.epoch)
+        attempt.timeout_at_ns = _timeout_at_ns(meta, survivor.started_ns)
+        self._attempts[meta.key] = attempt
+        self._floors[meta.allocation] = max(self.floor(meta.allocation), meta.epoch)
         if survivor.status is None:
             effects: list[ev.Effect] = [self._announce("adopted", attempt)]
-            if survivor.stopped_for:  # resume a stop that the previous sandboxer began
-                effects += self._order_stop(attempt, card.grace_ms, now_ns, survivor.stopped_for)
+            if survivor.stop_reason:  # resume a stop that the previous sandboxer began
+                effects += self._order_stop(attempt, meta.grace_ms, now_ns, survivor.stop_reason)
             return effects
-        attempt.stopped_for = survivor.stopped_for
+        attempt.stop_reason = survivor.stop_reason
         attempt.status = survivor.status
         if survivor.reason == "start-failed":
             attempt.failure = survivor.status.detail or "it was never started"
         if survivor.recorded:
-            attempt.state, attempt.reason = State.EXITED, survivor.reason
+            attempt.state, attempt.reason = AttemptState.EXITED, survivor.reason
             attempt.released = True
-            self._past[card.key] = self._attempts.pop(card.key)
+            self._released[meta.key] = self._attempts.pop(meta.key)
             self._sequence += 1
             attempt.sequence = self._sequence
-            return [ev.Release(card.key)]
+            return [ev.Release(meta.key)]
         return self._drain(attempt, now_ns)
 
-    def _journal(self, record: dict[str, Any]) -> ev.Journal:
+    def _journal(self, record: dict[str, Any]) -> ev.AppendJournal:
         self._journal_sequence += 1
-        return ev.Journal(self._journal_sequence, record)
+        return ev.AppendJournal(self._journal_sequence, record)
 
     def _announce(self, kind: str, attempt: Attempt) -> ev.Announce:
         self._sequence += 1
         attempt.sequence = self._sequence
-        return ev.Announce(kind, self._sequence, record_of(attempt))
+        return ev.Announce(kind, self._sequence, client_record(attempt))
 
 
-def _over_ns(card: Card, began_ns: int) -> int | None:
+def _timeout_at_ns(meta: AttemptMeta, started_ns: int) -> int | None:
     """Return when an attempt started at `started_ns` exceeds its active deadline, or None if it has none."""
-    return began_ns + card.active_deadline_ms * MS_NS if card.active_deadline_ms else None
+    return started_ns + meta.active_deadline_ms * MS_NS if meta.active_deadline_ms else None

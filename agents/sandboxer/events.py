@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from agents.sandboxer.fence import NO_LEASE, Lease
-from agents.sandboxer.spec import Card, Key, Spec
+from agents.sandboxer.spec import AttemptMeta, Key, Spec
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ExitStatus:
     """Exit status of a main process. It is unknown if both `code` and `signal` are None."""
 
     code: int | None
@@ -35,7 +35,7 @@ class Caller:
 
 
 @dataclass(frozen=True, slots=True)
-class StartAsked:
+class StartRequested:
     """A client requested a start."""
 
     caller: Caller
@@ -45,7 +45,7 @@ class StartAsked:
 
 
 @dataclass(frozen=True, slots=True)
-class RenewAsked:
+class RenewRequested:
     """A client delivered a renewed node lease."""
 
     caller: Caller
@@ -54,7 +54,7 @@ class RenewAsked:
 
 
 @dataclass(frozen=True, slots=True)
-class StopAsked:
+class StopRequested:
     """A client requested that an allocation be fenced and stopped, up to `epoch`."""
 
     caller: Caller
@@ -65,7 +65,7 @@ class StopAsked:
 
 
 @dataclass(frozen=True, slots=True)
-class ForgetAsked:
+class ForgetRequested:
     """A client no longer needs an exited attempt's record and output."""
 
     caller: Caller
@@ -74,7 +74,7 @@ class ForgetAsked:
 
 
 @dataclass(frozen=True, slots=True)
-class ShutdownAsked:
+class ShutdownRequested:
     """Shutdown was requested. `caller` is None for a signal."""
 
     caller: Caller | None
@@ -92,7 +92,7 @@ class Journaled:
 class JournalFailed:
     """The journal is unwritable. Starts are rejected until `JournalRecovered`."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +121,11 @@ class StartFailed:
     """Sandbox setup, fork or exec failed."""
 
     key: Key
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class StartBarred:
+class StartFenced:
     """The lease expired just before exec, so the workload never ran."""
 
     key: Key
@@ -136,12 +136,12 @@ class MainExited:
     """The main process exited. `oom_kills` is the cgroup's OOM kill count."""
 
     key: Key
-    status: Status
+    status: ExitStatus
     oom_kills: int
 
 
 @dataclass(frozen=True, slots=True)
-class OomSeen:
+class OomKilled:
     """The OOM killer killed a process in the attempt's cgroup."""
 
     key: Key
@@ -149,7 +149,7 @@ class OomSeen:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupEmpty:
+class CgroupEmpty:
     """No process of the attempt is left."""
 
     key: Key
@@ -161,21 +161,21 @@ class Tick:
 
 
 Event = (
-    StartAsked
-    | RenewAsked
-    | StopAsked
-    | ForgetAsked
-    | ShutdownAsked
+    StartRequested
+    | RenewRequested
+    | StopRequested
+    | ForgetRequested
+    | ShutdownRequested
     | Journaled
     | JournalFailed
     | JournalRecovered
     | Spawned
     | Executed
     | StartFailed
-    | StartBarred
+    | StartFenced
     | MainExited
-    | OomSeen
-    | GroupEmpty
+    | OomKilled
+    | CgroupEmpty
     | Tick
 )
 
@@ -184,7 +184,7 @@ Event = (
 
 
 @dataclass(frozen=True, slots=True)
-class Journal:
+class AppendJournal:
     """Append `record` to the journal. Results in `Journaled`."""
 
     sequence: int
@@ -235,7 +235,7 @@ class Reply:
 
 
 @dataclass(frozen=True, slots=True)
-class Refuse:
+class Reject:
     """Send an error response."""
 
     caller: Caller
@@ -271,7 +271,7 @@ class TimedOut:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseOver:
+class LeaseExpired:
     """Trace that the lease expired, and how many attempts that stops."""
 
     deadline_ns: int
@@ -279,7 +279,7 @@ class LeaseOver:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepLease:
+class SaveLease:
     """Save the lease on the node's cgroup, for the next sandboxer."""
 
     lease: Lease
@@ -294,19 +294,19 @@ class Finish:
 
 
 Effect = (
-    Journal
+    AppendJournal
     | Spawn
     | Terminate
     | Kill
     | Release
     | Discard
     | Reply
-    | Refuse
+    | Reject
     | Announce
     | Fenced
     | TimedOut
-    | LeaseOver
-    | KeepLease
+    | LeaseExpired
+    | SaveLease
     | Finish
 )
 
@@ -315,29 +315,29 @@ Effect = (
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class RecoveredAttempt:
     """An attempt found during recovery. It is still running if `status` is None."""
 
-    card: Card
+    meta: AttemptMeta
     pid: int
     unix_ms: int
-    status: Status | None
+    status: ExitStatus | None
     oom_kills: int
     reason: str = ""
     """The exit reason, or "" if it must still be determined."""
     recorded: bool = False
     """Whether its exit is already in the journal."""
-    stopped_for: str = ""
+    stop_reason: str = ""
     """The journaled reason for a stop in progress, or ""."""
-    began_ns: int = 0
+    started_ns: int = 0
     """When its main process started, on the clock of `SandboxCore.step`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class RecoveredState:
     """State recovered from the journal and the cgroup tree."""
 
     floors: dict[str, int]
     """Allocation -> highest fenced epoch."""
-    survivors: tuple[Survivor, ...]
+    attempts: tuple[RecoveredAttempt, ...]
     lease: Lease = NO_LEASE

@@ -17,7 +17,7 @@ LEASE_NS_MAX: Final = 3_600 * 1_000_000_000
 """Deadlines further in the future than this are rejected."""
 
 
-class LeaseOver(OSError):
+class LeaseExpiredError(OSError):
     """The lease expired between fork and exec."""
 
 
@@ -28,13 +28,13 @@ class Lease:
     deadline_ns: int = 0
     registration: int = 0
 
-    def lasts(self, now_ns: int) -> bool:
+    def is_valid(self, now_ns: int) -> bool:
         """Return whether the lease has not expired."""
         return now_ns < self.deadline_ns
 
     def allows(self, registration: int, now_ns: int) -> bool:
         """Return whether the lease is valid and belongs to `registration`."""
-        return registration == self.registration and self.lasts(now_ns)
+        return registration == self.registration and self.is_valid(now_ns)
 
     def renewed(self, deadline_ns: int, registration: int) -> Lease:
         """Return the lease after a renewal. Neither the deadline nor the registration ever decreases."""

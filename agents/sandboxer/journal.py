@@ -18,12 +18,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from agents.sandboxer.journal_file import LOCK_WAIT_S, Record, line_of
-from agents.sandboxer.journal_writer import DURABLE, FAILED, MESSAGE_BYTES_MAX, READY, RECORD, TRACE, Writer
+from agents.sandboxer.journal_file import LOCK_WAIT_S, Record, encode_record
+from agents.sandboxer.journal_writer import DURABLE, FAILED, MESSAGE_BYTES_MAX, READY, RECORD, TRACE, JournalWriter
 from agents.sandboxer.loop import Loop
 
-WAITING_MAX: Final = 100_000
-TRACE_WAITING_MAX: Final = 10_000
+QUEUED_RECORDS_MAX: Final = 100_000
+QUEUED_TRACE_LINES_MAX: Final = 10_000
 RESTART_S: Final = 0.5
 
 
@@ -59,14 +59,14 @@ class Journal:
 
     def append(self, sequence: int, record: Record) -> None:
         """Queue a record to be made durable. `sequence` must increase by one per record."""
-        self._unsent.append((sequence, b"%s%d %s" % (RECORD, sequence, line_of(record))))
-        if len(self._unacknowledged) + len(self._unsent) > WAITING_MAX and not self._broken:
-            self._fail(f"{WAITING_MAX} records are waiting to be written")
+        self._unsent.append((sequence, b"%s%d %s" % (RECORD, sequence, encode_record(record))))
+        if len(self._unacknowledged) + len(self._unsent) > QUEUED_RECORDS_MAX and not self._broken:
+            self._fail(f"{QUEUED_RECORDS_MAX} records are waiting to be written")
         self._send()
 
     def trace(self, line: bytes) -> None:
         """Queue a trace line. It is dropped if the queue is full."""
-        if len(self._trace_lines) < TRACE_WAITING_MAX:
+        if len(self._trace_lines) < QUEUED_TRACE_LINES_MAX:
             self._trace_lines.append(TRACE + line)
             self._send()
 
@@ -76,7 +76,7 @@ class Journal:
         self._pid = os.fork()
         if self._pid == 0:
             ours.close()
-            Writer(theirs, self._path, self._trace_path).run()
+            JournalWriter(theirs, self._path, self._trace_path).run()
         theirs.close()
         ours.setblocking(False)
         self._sock = ours
@@ -125,15 +125,15 @@ class Journal:
                 message = self._sock.recv(MESSAGE_BYTES_MAX)
                 if not message:
                     break
-                self._take(message)
+                self._on_message(message)
         except BlockingIOError:
             return
         except OSError:
             pass
         if self._sock is not None:
-            self._child_ended()
+            self._writer_exited()
 
-    def _take(self, message: bytes) -> None:
+    def _on_message(self, message: bytes) -> None:
         kind, body = message[:1], message[1:]
         if kind == DURABLE:
             sequence = int(body)
@@ -146,12 +146,12 @@ class Journal:
             self._broken = False
             self._on_recovered()
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         if not self._broken:
             self._broken = True
-            self._on_failed(why)
+            self._on_failed(reason)
 
-    def _child_ended(self) -> None:
+    def _writer_exited(self) -> None:
         assert self._sock is not None, "the writer must be running"
         self._loop.remove(self._sock.fileno())
         self._sock.close()

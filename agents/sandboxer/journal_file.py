@@ -23,11 +23,11 @@ class Contents:
     """The parsed contents of a journal file."""
 
     records: list[Record]
-    damaged: int
+    corrupt: int
     """Number of corrupt lines, not counting a torn last line."""
 
 
-def line_of(record: Record) -> bytes:
+def encode_record(record: Record) -> bytes:
     """Encode a record as one line: its CRC-32 in hex, a space, and the JSON."""
     body = json.dumps(record, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(body), body)
@@ -36,15 +36,15 @@ def line_of(record: Record) -> bytes:
 def parse(data: bytes) -> Contents:
     """Parse the contents of a journal file."""
     records: list[Record] = []
-    damaged = 0
+    corrupt = 0
     lines = data.split(b"\n")
     for number, line in enumerate(lines):
-        record = _record_of(line)
+        record = _decode_record(line)
         if record is not None:
             records.append(record)
         elif line and number < len(lines) - 1:
-            damaged += 1
-    return Contents(records, damaged)
+            corrupt += 1
+    return Contents(records, corrupt)
 
 
 def torn_bytes(tail: bytes) -> int:
@@ -52,7 +52,7 @@ def torn_bytes(tail: bytes) -> int:
     return len(tail) - (tail.rfind(b"\n") + 1)
 
 
-def _record_of(line: bytes) -> Record | None:
+def _decode_record(line: bytes) -> Record | None:
     checksum, _, body = line.partition(b" ")
     try:
         if len(checksum) != 8 or int(checksum, 16) != zlib.crc32(body):
@@ -81,9 +81,9 @@ def read(path: str) -> Contents:
         raise JournalError(f"{path}: {error.strerror}") from error
 
 
-def rewrite(path: str, records: list[Record], *, keep_damaged: bool) -> None:
+def rewrite(path: str, records: list[Record], *, keep_corrupt: bool) -> None:
     """Replace the journal with `records`, as `replace` does. `keep_corrupt` saves the old file as ``.damaged``."""
-    if keep_damaged:
+    if keep_corrupt:
         with contextlib.suppress(FileExistsError):
             os.link(path, f"{path}.damaged")
     os.close(replace(path, records))
@@ -95,17 +95,17 @@ def replace(path: str, records: list[Record]) -> int:
     Returns:
         The new file's descriptor, locked and open for appending.
     """
-    aside = f"{path}.new"
-    fd = os.open(aside, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    temporary = f"{path}.new"
+    fd = os.open(temporary, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
-        lock(fd, aside)
-        write_all(fd, b"".join(line_of(record) for record in records))
+        lock(fd, temporary)
+        write_all(fd, b"".join(encode_record(record) for record in records))
         os.fsync(fd)
-        os.rename(aside, path)
+        os.rename(temporary, path)
     except OSError:
         os.close(fd)
         with contextlib.suppress(OSError):
-            os.unlink(aside)
+            os.unlink(temporary)
         raise
     directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

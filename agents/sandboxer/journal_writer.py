@@ -21,7 +21,7 @@ COMPACT_BYTES: Final = 1 << 20
 """The journal is compacted when it exceeds this size, and again whenever it has grown fourfold."""
 
 
-class Writer:
+class JournalWriter:
     """The child process that appends to, syncs and compacts the journal, and writes the trace."""
 
     def __init__(self, sock: socket.socket, path: str, trace_path: str | None) -> None:
@@ -34,7 +34,7 @@ class Writer:
         """Write until the sandboxer disconnects, then exit the process."""
         status = 1
         try:
-            self._settle()
+            self._detach()
             self._serve(*self._open())
             status = 0
         except (OSError, JournalError) as error:
@@ -43,7 +43,7 @@ class Writer:
         finally:
             os._exit(status)
 
-    def _settle(self) -> None:
+    def _detach(self) -> None:
         """Ignore signals aimed at the sandboxer, and close the file descriptors inherited from it."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, signal.SIG_IGN)
@@ -71,7 +71,7 @@ class Writer:
         poll.register(self._sock, select.POLLIN)
         while True:
             poll.poll()
-            lines, traced, last, ended = self._batch()
+            lines, traced, last, ended = self._receive_batch()
             if traced and trace >= 0:
                 with contextlib.suppress(OSError):  # a failed trace write must not affect workloads
                     os.write(trace, b"".join(traced))
@@ -83,19 +83,19 @@ class Writer:
             if ended:
                 return
             if os.fstat(journal).st_size > self._compact_above:
-                journal = self._compacted(journal)
+                journal = self._compact(journal)
 
-    def _compacted(self, journal: int) -> int:
+    def _compact(self, journal: int) -> int:
         """Compact the journal and return its new fd. Return the old fd if that fails, as on a full disk."""
         contents = journal_file.parse(os.pread(journal, os.fstat(journal).st_size, 0))
         with contextlib.suppress(OSError):
-            new = journal_file.replace(self._path, adoption.without_forgotten(contents.records))
+            new = journal_file.replace(self._path, adoption.compact_records(contents.records))
             os.close(journal)
             journal = new
         self._compact_above = max(COMPACT_BYTES, 4 * os.fstat(journal).st_size)
         return journal
 
-    def _batch(self) -> tuple[list[bytes], list[bytes], int, bool]:
+    def _receive_batch(self) -> tuple[list[bytes], list[bytes], int, bool]:
         lines: list[bytes] = []
         traced: list[bytes] = []
         last = 0

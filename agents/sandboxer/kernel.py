@@ -7,10 +7,10 @@ import time
 from typing import Final
 
 from agents.sandboxer import linux
-from agents.sandboxer.events import Status
+from agents.sandboxer.events import ExitStatus
 
 
-class Linux:
+class LinuxKernel:
     """The real implementation of the `Kernel` interface, which the simulator replaces."""
 
     def boot_id(self) -> str:
@@ -37,19 +37,19 @@ class Linux:
             return False
         return True
 
-    def wait(self, pidfd: int) -> Status | None:
+    def wait(self, pidfd: int) -> ExitStatus | None:
         """Reap a child, or return None if it is still running. Raises ChildProcessError if it is not our child."""
-        ended = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
-        if ended is None:
+        result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+        if result is None:
             return None
-        code = ended.si_status if ended.si_code == os.CLD_EXITED else None
-        return Status(code, None if code is not None else ended.si_status)
+        code = result.si_status if result.si_code == os.CLD_EXITED else None
+        return ExitStatus(code, None if code is not None else result.si_status)
 
-    def told(self, pidfd: int) -> int | None:
+    def reaped_status(self, pidfd: int) -> int | None:
         """Return the wait status of any reaped process, or None if it is unreaped or the kernel is too old."""
         return linux.exit_status_of_pidfd(pidfd)
 
-    def sees_zombies(self) -> bool:
+    def can_read_zombie_status(self) -> bool:
         """Return whether /proc shows this process the wait status of other processes' zombies."""
         return os.geteuid() == 0
 
@@ -57,7 +57,7 @@ class Linux:
         """Read from a non-blocking pipe. Return b"" at EOF. Raises BlockingIOError if it is empty."""
         return os.read(fd, size)
 
-    def take_event(self, fd: int) -> None:
+    def drain_eventfd(self, fd: int) -> None:
         """Reset an eventfd's counter."""
         with contextlib.suppress(OSError):
             os.eventfd_read(fd)
@@ -77,4 +77,4 @@ class Linux:
             os.waitpid(pid, os.WNOHANG)
 
 
-LINUX: Final = Linux()
+LINUX: Final = LinuxKernel()

@@ -37,7 +37,7 @@ _AT_FDCWD: Final = -100
 _AT_RECURSIVE: Final = 0x8000
 _MOUNT_ATTR_RDONLY: Final = 0x1
 _CAPABILITY_VERSION_3: Final = 0x2008_0522
-TRIED_BYTES_MAX: Final = 4096
+CHILD_ERROR_BYTES_MAX: Final = 4096
 FALLOC_FL_KEEP_SIZE: Final = 0x1
 FALLOC_FL_PUNCH_HOLE: Final = 0x2
 TICK_NS: Final = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
@@ -63,8 +63,8 @@ def prctl(option: int, value: int, more: int = 0) -> None:
 def prctl_value(option: int, value: int) -> int:
     """Call prctl(2) and return its result, which is negative on failure."""
     zero = ctypes.c_ulong(0)
-    answer: int = _libc.prctl(option, ctypes.c_ulong(value), zero, zero, zero)
-    return answer
+    result: int = _libc.prctl(option, ctypes.c_ulong(value), zero, zero, zero)
+    return result
 
 
 def memory_bytes() -> int:
@@ -119,13 +119,13 @@ def effective_capabilities() -> int:
     return int(data[0]) | int(data[3]) << 32
 
 
-def empty_capabilities() -> None:
+def clear_capabilities() -> None:
     """Clear the permitted, effective and inheritable capability sets. Raises OSError."""
     header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0)
     _check(_libc.capset(header, (ctypes.c_uint32 * 6)()), "capset")
 
 
-def tried(action: Callable[[], object]) -> str:
+def try_in_child(action: Callable[[], object]) -> str:
     """Run `action` in a throwaway child process. Return an error message, or "" on success."""
     read, write = os.pipe2(os.O_CLOEXEC)
     child = os.fork()
@@ -134,14 +134,14 @@ def tried(action: Callable[[], object]) -> str:
             action()
             os.write(write, b"+")
         except BaseException as error:
-            os.write(write, (str(error) or repr(error)).encode()[:TRIED_BYTES_MAX])
+            os.write(write, (str(error) or repr(error)).encode()[:CHILD_ERROR_BYTES_MAX])
         finally:
             os._exit(0)
     os.close(write)
     os.waitpid(child, 0)
     with open(read, "rb") as pipe:
-        said = pipe.read(TRIED_BYTES_MAX).decode(errors="replace")
-    return "" if said == "+" else said or "it was killed"
+        result = pipe.read(CHILD_ERROR_BYTES_MAX).decode(errors="replace")
+    return "" if result == "+" else result or "it was killed"
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:
@@ -223,7 +223,7 @@ def process_stat(pid: int | str) -> ProcessStat | None:
     )
 
 
-def sees_less(pid: int) -> bool:
+def in_other_pid_namespace(pid: int) -> bool:
     """Return whether `pid` is in another PID namespace, as workloads are, or no longer exists."""
     try:
         return os.stat(f"/proc/{pid}/ns/pid").st_ino != os.stat("/proc/self/ns/pid").st_ino

@@ -4,10 +4,10 @@ import socket
 from typing import Final
 
 GO: Final = b"go"
-SAID_BYTES_MAX: Final = 512
+SYNC_BYTES_MAX: Final = 512
 
 
-class Meeting:
+class SyncSocket:
     """Socket pair that synchronizes a workload's init and main process before exec, like runc's sync pipe.
 
     Create it before forking either. Init exits unless it receives `GO`. Otherwise it could sleep forever after a
@@ -33,10 +33,10 @@ class Meeting:
         self._init.close()
         self._own = self._main
 
-    def say(self, word: bytes) -> None:
+    def send(self, message: bytes) -> None:
         """Send a message to the other process. Raises OSError."""
-        self._own.send(word[:SAID_BYTES_MAX])
+        self._own.send(message[:SYNC_BYTES_MAX])
 
-    def hear(self) -> bytes:
+    def receive(self) -> bytes:
         """Wait for the other process's next message. Return b"" if it has exited."""
-        return self._own.recv(SAID_BYTES_MAX)
+        return self._own.recv(SYNC_BYTES_MAX)

@@ -16,7 +16,7 @@ from typing import Final
 
 from agents.sandboxer import linux
 
-_KERNEL_FILES: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
+_READONLY_PROC_PATHS: Final = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 """Paths under /proc to make read-only. UID 0 owns them, and so can write them without any capability."""
 HOSTNAME_BYTES_MAX: Final = 63
 _PRIVATE_FLAGS: Final = linux.MS_NOSUID | linux.MS_NODEV | linux.MS_NOEXEC
@@ -29,12 +29,12 @@ def hostname_of(allocation: str) -> str:
     return allocation.rpartition("/")[2].replace(".", "-")[-HOSTNAME_BYTES_MAX:]
 
 
-def enter_user(user: int, group: int) -> None:
+def enter_rootless_userns(uid: int, gid: int) -> None:
     """Enter a new user namespace that maps only `uid` and `gid`, each to itself. Raises OSError."""
     linux.unshare(linux.CLONE_NEWUSER)
-    write("/proc/self/setgroups", "deny")
-    write("/proc/self/uid_map", f"{user} {user} 1")
-    write("/proc/self/gid_map", f"{group} {group} 1")
+    write_kernel_file("/proc/self/setgroups", "deny")
+    write_kernel_file("/proc/self/uid_map", f"{uid} {uid} 1")
+    write_kernel_file("/proc/self/gid_map", f"{gid} {gid} 1")
 
 
 def enter(hostname: str, *, network: bool) -> None:
@@ -49,8 +49,8 @@ def enter(hostname: str, *, network: bool) -> None:
     linux.mount("proc", "/proc", "proc", _PRIVATE_FLAGS)
     if network:  # allow binding ports below 1024 without capabilities
         with contextlib.suppress(OSError):
-            write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
-    for name in _KERNEL_FILES:
+            write_kernel_file("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")
+    for name in _READONLY_PROC_PATHS:
         path = f"/proc/{name}"
         if os.path.exists(path):
             linux.mount(path, path, None, linux.MS_BIND | linux.MS_REC)
@@ -63,7 +63,7 @@ def enter(hostname: str, *, network: bool) -> None:
         linux.mount("mqueue", MESSAGE_QUEUES, "mqueue", _PRIVATE_FLAGS)
 
 
-def cover(directory: str, own: str) -> str:
+def mask_directory(directory: str, keep: str) -> str:
     """Hide `directory` under a tmpfs, keeping only its descendant `keep` at the same path. Raises OSError.
 
     Call this after `enter`. If an ancestor of `directory` is not world-searchable, that ancestor is masked instead, so
@@ -72,41 +72,41 @@ def cover(directory: str, own: str) -> str:
     Returns:
         The directory that was masked.
     """
-    covered = closed_to_others(directory)
-    kept = os.open(own, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    linux.mount("skerry", covered, "tmpfs", _PRIVATE_FLAGS, "mode=0755,size=256k")
-    os.makedirs(own)
-    linux.mount(f"/proc/self/fd/{kept}", own, None, linux.MS_BIND)
+    masked = outermost_private_directory(directory)
+    kept = os.open(keep, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    linux.mount("skerry", masked, "tmpfs", _PRIVATE_FLAGS, "mode=0755,size=256k")
+    os.makedirs(keep)
+    linux.mount(f"/proc/self/fd/{kept}", keep, None, linux.MS_BIND)
     os.close(kept)
-    return covered
+    return masked
 
 
-def closed_to_others(directory: str) -> str:
+def outermost_private_directory(directory: str) -> str:
     """Return the outermost ancestor of `directory` that is not world-searchable, or else `directory`."""
-    way = [directory]
-    while os.path.dirname(way[-1]) not in (way[-1], "/"):
-        way.append(os.path.dirname(way[-1]))
-    return next((path for path in reversed(way) if not os.stat(path).st_mode & stat.S_IXOTH), directory)
+    ancestors = [directory]
+    while os.path.dirname(ancestors[-1]) not in (ancestors[-1], "/"):
+        ancestors.append(os.path.dirname(ancestors[-1]))
+    return next((path for path in reversed(ancestors) if not os.stat(path).st_mode & stat.S_IXOTH), directory)
 
 
-def work(*, user_namespace: bool) -> str:
+def probe(*, rootless: bool) -> str:
     """Try creating the namespaces in a child process. Return an error message, or "" on success."""
-    return linux.tried(lambda: _try(user_namespace))
+    return linux.try_in_child(lambda: _probe_in_child(rootless))
 
 
-def _try(user_namespace: bool) -> None:
-    if user_namespace:
-        enter_user(os.geteuid(), os.getegid())
+def _probe_in_child(rootless: bool) -> None:
+    if rootless:
+        enter_rootless_userns(os.geteuid(), os.getegid())
     before = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     linux.unshare(linux.CLONE_NEWPID)
-    failed = linux.tried(lambda: enter("probe", network=True))
-    if failed:
-        raise OSError(failed)
-    if not user_namespace:  # in rootless mode a helper unshares, and never switches back
+    failure = linux.try_in_child(lambda: enter("probe", network=True))
+    if failure:
+        raise OSError(failure)
+    if not rootless:  # in rootless mode a helper unshares, and never switches back
         linux.setns(before, linux.CLONE_NEWPID)
 
 
-def write(path: str, text: str) -> None:
+def write_kernel_file(path: str, text: str) -> None:
     """Write a kernel file with a single write call. Raises OSError."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     try:

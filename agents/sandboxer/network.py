@@ -19,43 +19,43 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Any, Final
 
 from agents.sandboxer import linux, network_link
-from agents.sandboxer.network_link import Interface, Link, Wiring
-from agents.sandboxer.network_publish import Publisher
+from agents.sandboxer.network_link import Interface, Netlink, VethConfig
+from agents.sandboxer.network_publish import PortPublisher
 
 HOST, NONE, BRIDGE = "host", "none", "bridge"
 POOL: Final = IPv4Network("10.192.0.0/10")
 SUBNET_PREFIX: Final = 22
 """Allows about 1,000 workloads per node and 4,000 nodes per machine."""
-GATEWAY: Final = 1
-FIRST: Final = 2
+GATEWAY_OFFSET: Final = 1
+FIRST_OFFSET: Final = 2
 
 
-class NoNetwork(OSError):
+class NetworkUnavailable(OSError):
     """The requested network mode is unavailable."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(errno.EADDRNOTAVAIL, why)
+    def __init__(self, reason: str) -> None:
+        super().__init__(errno.EADDRNOTAVAIL, reason)
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class NetworkAttachment:
     """One attempt's network. `own_namespace` is False for host networking."""
 
-    own: bool
-    wiring: Wiring | None = None
+    own_namespace: bool
+    veth: VethConfig | None = None
     ports: tuple[tuple[int, int], ...] = ()
 
     @property
     def address(self) -> str:
         """The workload's bridge address, or ""."""
-        return "" if self.wiring is None else self.wiring.address
+        return "" if self.veth is None else self.veth.address
 
     @property
     def environment(self) -> dict[str, str]:
         """Environment variables that give the workload its address and gateway."""
-        if self.wiring is None:
+        if self.veth is None:
             return {}
-        return {"SKERRY_ADDRESS": self.wiring.address, "SKERRY_GATEWAY": self.wiring.gateway}
+        return {"SKERRY_ADDRESS": self.veth.address, "SKERRY_GATEWAY": self.veth.gateway}
 
     def record(self) -> dict[str, Any]:
         """Return the data that a later sandboxer needs to adopt this network."""
@@ -69,149 +69,151 @@ class Network:
     """
 
     def __init__(
-        self, cluster: str, node: str, subnet: str, publisher: Publisher, *, namespaces: bool, lacking: str
+        self, cluster: str, node: str, subnet: str, publisher: PortPublisher, *, namespaces: bool, bridge_error: str
     ) -> None:
         self._name = bridge_name(cluster, node)
         self._owner = f"skerry {cluster}/{node} "
         try:
-            self._asked = IPv4Network(subnet, strict=False) if subnet else None
+            self._configured_subnet = IPv4Network(subnet, strict=False) if subnet else None
         except ValueError as error:
-            raise NoNetwork(f"{subnet} is not a valid bridge subnet") from error
+            raise NetworkUnavailable(f"{subnet} is not a valid bridge subnet") from error
         self._publisher = publisher
         self._namespaces = namespaces
-        self._lacking = lacking
+        self._bridge_error = bridge_error
         self._bridge = 0
         self._subnet: IPv4Network | None = None
-        self._places: dict[str, int] = {}
-        self._next = FIRST
+        self._offsets: dict[str, int] = {}
+        self._next = FIRST_OFFSET
 
     @property
     def helper_pid(self) -> int:
         """PID of the port forwarder, or 0 if it is not running."""
         return self._publisher.pid
 
-    def connect(self, name: str, asked: str, ports: tuple[tuple[int, int], ...]) -> Connection:
+    def connect(self, name: str, mode: str, ports: tuple[tuple[int, int], ...]) -> NetworkAttachment:
         """Allocate a network and publish ports for attempt `name`. Raises NetworkUnavailable or another OSError."""
-        kind = asked or (HOST if self._lacking else BRIDGE)
+        kind = mode or (HOST if self._bridge_error else BRIDGE)
         if kind == HOST:
-            return Connection(own=False)
+            return NetworkAttachment(own_namespace=False)
         if not self._namespaces:
-            raise NoNetwork("this node has no network namespaces")
+            raise NetworkUnavailable("this node has no network namespaces")
         if kind == NONE:
-            return Connection(own=True)
-        if self._lacking:
-            raise NoNetwork(f"this node has no bridge network: {self._lacking}")
-        subnet = self._ready()
-        place = self._free(subnet)
-        address = str(subnet[place])
-        self._places[name] = place
+            return NetworkAttachment(own_namespace=True)
+        if self._bridge_error:
+            raise NetworkUnavailable(f"this node has no bridge network: {self._bridge_error}")
+        subnet = self._ensure_bridge()
+        offset = self._next_free_offset(subnet)
+        address = str(subnet[offset])
+        self._offsets[name] = offset
         self._publisher.publish(name, address, ports)
-        interface = f"{self._name}-{place:x}"
-        return Connection(True, Wiring(self._bridge, interface, address, subnet.prefixlen, str(subnet[GATEWAY])), ports)
+        interface = f"{self._name}-{offset:x}"
+        return NetworkAttachment(
+            True, VethConfig(self._bridge, interface, address, subnet.prefixlen, str(subnet[GATEWAY_OFFSET])), ports
+        )
 
     def disconnect(self, name: str) -> None:
         """Release the address and ports of attempt `name`, if it has any."""
-        if self._places.pop(name, None) is not None:
-            self._publisher.withdraw(name)
+        if self._offsets.pop(name, None) is not None:
+            self._publisher.unpublish(name)
 
     def adopt(self, name: str, record: dict[str, Any]) -> None:
         """Restore the address and published ports of an adopted attempt."""
         address = IPv4Address(record["ip"])
-        bridge = self._find()
+        bridge = self._find_bridge()
         if bridge is None:
             return
         self._bridge, self._subnet = bridge.index, self._subnet_of(bridge)
         if self._subnet is None or address not in self._subnet:
             return
-        self._places[name] = int(address) - int(self._subnet.network_address)
-        self._next = max(self._next, self._places[name] + 1)
+        self._offsets[name] = int(address) - int(self._subnet.network_address)
+        self._next = max(self._next, self._offsets[name] + 1)
         with contextlib.suppress(OSError):
             self._publisher.publish(name, str(address), tuple((pair[0], pair[1]) for pair in record["ports"]))
 
-    def clean(self) -> None:
+    def remove_stale(self) -> None:
         """Remove unused interfaces left by a killed sandboxer."""
-        if not self._lacking:
+        if not self._bridge_error:
             with contextlib.suppress(OSError):
-                self._remove({f"{self._name}-{place:x}" for place in self._places.values()})
+                self._remove({f"{self._name}-{offset:x}" for offset in self._offsets.values()})
 
     def close(self) -> None:
         """Stop the port forwarder, and remove the bridge and its interfaces. Raises OSError."""
         self._publisher.close()
-        if not self._lacking:
+        if not self._bridge_error:
             self._remove(set())
 
     def _remove(self, used: set[str]) -> None:
         """Remove this node's veth interfaces except `used`, and the bridge too if `used` is empty."""
-        bridge = self._find()
+        bridge = self._find_bridge()
         if bridge is None:
             return
-        link = Link()
+        netlink = Netlink()
         try:
-            for item in link.interfaces():
+            for item in netlink.interfaces():
                 ours = item.master == bridge.index and item.name.startswith(f"{self._name}-")
                 if (ours and item.name not in used) or (item.index == bridge.index and not used):
                     with contextlib.suppress(OSError):  # the kernel may already be removing it
-                        link.remove(item.index)
+                        netlink.remove(item.index)
         finally:
-            link.close()
+            netlink.close()
         if not used:
             self._bridge, self._subnet = 0, None
 
-    def _ready(self) -> IPv4Network:
+    def _ensure_bridge(self) -> IPv4Network:
         """Create the bridge if necessary, and return its subnet."""
         with contextlib.suppress(OSError):
             if self._subnet is not None and socket.if_nametoindex(self._name) == self._bridge:
                 return self._subnet
-        found = self._find()
+        found = self._find_bridge()
         subnet = None if found is None else self._subnet_of(found)
         if found is None or subnet is None:
-            link = Link()
+            netlink = Netlink()
             try:
-                subnet = self._choose(link)
-                link.add_bridge(self._name, f"{self._owner}{subnet}")
+                subnet = self._choose_subnet(netlink)
+                netlink.add_bridge(self._name, f"{self._owner}{subnet}")
                 index = socket.if_nametoindex(self._name)
-                link.add_address(index, str(subnet[GATEWAY]), subnet.prefixlen)
+                netlink.add_address(index, str(subnet[GATEWAY_OFFSET]), subnet.prefixlen)
             finally:
-                link.close()
+                netlink.close()
         else:
             index = found.index
         self._bridge, self._subnet = index, subnet
         return subnet
 
-    def _choose(self, link: Link) -> IPv4Network:
+    def _choose_subnet(self, netlink: Netlink) -> IPv4Network:
         """Return the configured subnet, or the first one that overlaps no route, starting at a hash of the name."""
-        if self._asked:
-            return self._asked
-        taken = [network for network, _ in link.routes()]
-        for subnet in _candidates(self._name):
+        if self._configured_subnet:
+            return self._configured_subnet
+        taken = [network for network, _ in netlink.routes()]
+        for subnet in _candidate_subnets(self._name):
             if not any(subnet.overlaps(other) for other in taken):
                 return subnet
-        raise NoNetwork(f"no subnet of {POOL} is free")
+        raise NetworkUnavailable(f"no subnet of {POOL} is free")
 
-    def _free(self, subnet: IPv4Network) -> int:
+    def _next_free_offset(self, subnet: IPv4Network) -> int:
         """Return the next free address offset, round-robin, so that addresses are not reused immediately."""
-        used = set(self._places.values())
+        used = set(self._offsets.values())
         last = subnet.num_addresses - 2
         for step in range(last):
-            place = FIRST + (self._next - FIRST + step) % (last - FIRST + 1)
-            if place not in used:
-                self._next = place + 1
-                return place
-        raise NoNetwork(f"all addresses of {subnet} are in use")
+            offset = FIRST_OFFSET + (self._next - FIRST_OFFSET + step) % (last - FIRST_OFFSET + 1)
+            if offset not in used:
+                self._next = offset + 1
+                return offset
+        raise NetworkUnavailable(f"all addresses of {subnet} are in use")
 
-    def _find(self) -> Interface | None:
+    def _find_bridge(self) -> Interface | None:
         """Return this node's bridge, or None. Raises NetworkUnavailable if the name belongs to another owner."""
         try:
             socket.if_nametoindex(self._name)
         except OSError:
             return None
-        link = Link()
+        netlink = Netlink()
         try:
-            found = next(item for item in link.interfaces() if item.name == self._name)
+            found = next(item for item in netlink.interfaces() if item.name == self._name)
         finally:
-            link.close()
+            netlink.close()
         if found.alias and not found.alias.startswith(self._owner):
-            raise NoNetwork(f"the interface {self._name} belongs to another node")
+            raise NetworkUnavailable(f"the interface {self._name} belongs to another node")
         return found
 
     def _subnet_of(self, bridge: Interface) -> IPv4Network | None:
@@ -226,20 +228,20 @@ def bridge_name(cluster: str, node: str) -> str:
     return "sk" + hashlib.blake2b(f"{cluster}/{node}".encode(), digest_size=4).hexdigest()
 
 
-def bridge_works() -> str:
+def probe_bridge() -> str:
     """Try creating a bridge and veth pair in a throwaway namespace. Return an error message, or ""."""
-    return linux.tried(_try)
+    return linux.try_in_child(_probe_in_child)
 
 
-def _try() -> None:
+def _probe_in_child() -> None:
     linux.unshare(linux.CLONE_NEWNET)
-    link = Link()
-    link.add_bridge("sk", "trial")
-    link.add_pair("sk-1", socket.if_nametoindex("sk"), network_link.INSIDE, None)
-    link.add_address(socket.if_nametoindex(network_link.INSIDE), "10.192.0.2", SUBNET_PREFIX)
+    netlink = Netlink()
+    netlink.add_bridge("sk", "trial")
+    netlink.add_veth("sk-1", socket.if_nametoindex("sk"), network_link.WORKLOAD_INTERFACE, None)
+    netlink.add_address(socket.if_nametoindex(network_link.WORKLOAD_INTERFACE), "10.192.0.2", SUBNET_PREFIX)
 
 
-def _candidates(name: str) -> Iterator[IPv4Network]:
+def _candidate_subnets(name: str) -> Iterator[IPv4Network]:
     count = 1 << (SUBNET_PREFIX - POOL.prefixlen)
     size = 1 << (32 - SUBNET_PREFIX)
     first = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest()) % count

@@ -20,17 +20,17 @@ DESCRIPTORS_MAX: Final = 64
 
 
 @dataclass(slots=True)
-class End:
+class Endpoint:
     """One side of a forwarded connection. `pending` is data waiting to be written to it."""
 
     sock: socket.socket
     name: str
-    other: End | None = None
+    other: Endpoint | None = None
     pending: bytearray = field(default_factory=bytearray)
     connecting: bool = False
-    read_all: bool = False
+    eof_received: bool = False
     """Whether EOF was received from this side."""
-    told_all: bool = False
+    eof_sent: bool = False
     """Whether EOF was sent to this side."""
     hung_up: bool = False
     """Whether epoll reported EPOLLHUP. That repeats on every poll, so an idle socket must be unregistered."""
@@ -49,8 +49,8 @@ class Forwarder:
         self._epoll = select.epoll()
         self._epoll.register(control.fileno(), select.EPOLLIN)
         self._listeners: dict[int, tuple[socket.socket, str, tuple[str, int]]] = {}
-        self._ends: dict[int, End] = {}
-        self._held: Counter[str] = Counter()
+        self._ends: dict[int, Endpoint] = {}
+        self._socket_counts: Counter[str] = Counter()
         """Number of open sockets per workload."""
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._ends_max = min(2 * CONNECTIONS_MAX, files * 3 // 4)  # the rest is for listeners
@@ -60,14 +60,14 @@ class Forwarder:
         while True:
             for fd, mask in self._epoll.poll():
                 if fd == self._control.fileno():
-                    if not self._take():
+                    if not self._read_control():
                         return
                 elif fd in self._listeners:
                     self._accept(fd)
                 elif fd in self._ends:
-                    self._move(self._ends[fd], mask)
+                    self._transfer(self._ends[fd], mask)
 
-    def _take(self) -> bool:
+    def _read_control(self) -> bool:
         data, descriptors, _, _ = socket.recv_fds(self._control, MESSAGE_BYTES_MAX, DESCRIPTORS_MAX)
         if not data:
             return False
@@ -78,10 +78,10 @@ class Forwarder:
                 self._listeners[descriptor] = (listener, message["publish"], (message["address"], port))
                 self._epoll.register(descriptor, select.EPOLLIN)
         else:
-            self._withdraw(message["withdraw"])
+            self._unpublish(message["withdraw"])
         return True
 
-    def _withdraw(self, name: str) -> None:
+    def _unpublish(self, name: str) -> None:
         for fd, (listener, owner, _) in list(self._listeners.items()):
             if owner == name:
                 self._epoll.unregister(fd)
@@ -97,25 +97,25 @@ class Forwarder:
             client, _ = listener.accept()
         except OSError:
             return
-        if self._held[name] >= self._ends_max - len(self._ends):
+        if self._socket_counts[name] >= self._ends_max - len(self._ends):
             client.close()
             return
         server = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         for sock in (client, server):
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        near, far = End(client, name), End(server, name, connecting=True)
-        near.other, far.other = far, near
-        for end in (near, far):
+        client_end, server_end = Endpoint(client, name), Endpoint(server, name, connecting=True)
+        client_end.other, server_end.other = server_end, client_end
+        for end in (client_end, server_end):
             self._ends[end.sock.fileno()] = end
-        self._held[name] += 2
+        self._socket_counts[name] += 2
         if server.connect_ex(target) not in (0, errno.EINPROGRESS):
-            self._drop(near)
+            self._drop(client_end)
             return
-        self._watch(near)
-        self._watch(far)
+        self._update_epoll(client_end)
+        self._update_epoll(server_end)
 
-    def _move(self, end: End, mask: int) -> None:
+    def _transfer(self, end: Endpoint, mask: int) -> None:
         other = end.other
         assert other is not None, "ends come in pairs"
         try:
@@ -127,9 +127,9 @@ class Forwarder:
             if mask & select.EPOLLERR and not mask & select.EPOLLIN:
                 raise ConnectionResetError
             end.hung_up = bool(mask & select.EPOLLHUP)  # unread data may remain
-            if mask & select.EPOLLIN and not other.pending and not end.read_all:
+            if mask & select.EPOLLIN and not other.pending and not end.eof_received:
                 data = end.sock.recv(CHUNK_BYTES)
-                end.read_all = not data
+                end.eof_received = not data
                 other.pending += data
             self._flush(end)
             self._flush(other)
@@ -138,13 +138,13 @@ class Forwarder:
         except OSError:
             self._drop(end)
             return
-        if end.told_all and other.told_all:
+        if end.eof_sent and other.eof_sent:
             self._drop(end)
             return
-        self._watch(end)
-        self._watch(other)
+        self._update_epoll(end)
+        self._update_epoll(other)
 
-    def _flush(self, end: End) -> None:
+    def _flush(self, end: Endpoint) -> None:
         """Write the data pending for `end`, then forward EOF if the other side has sent it."""
         if end.connecting:
             return
@@ -155,15 +155,15 @@ class Forwarder:
                 return
             del end.pending[:sent]
         assert end.other is not None, "ends come in pairs"
-        if not end.pending and end.other.read_all and not end.told_all:
-            end.told_all = True
+        if not end.pending and end.other.eof_received and not end.eof_sent:
+            end.eof_sent = True
             with contextlib.suppress(OSError):
                 end.sock.shutdown(socket.SHUT_WR)
 
-    def _watch(self, end: End) -> None:
+    def _update_epoll(self, end: Endpoint) -> None:
         assert end.other is not None, "ends come in pairs"
         mask = select.EPOLLOUT if end.connecting or end.pending else 0
-        if not end.connecting and not end.read_all and not end.other.pending:
+        if not end.connecting and not end.eof_received and not end.other.pending:
             mask |= select.EPOLLIN
         watched, end.watched = end.watched, bool(mask) or not end.hung_up
         if watched and end.watched:
@@ -173,11 +173,11 @@ class Forwarder:
         elif watched:
             self._epoll.unregister(end.sock.fileno())
 
-    def _drop(self, end: End) -> None:
+    def _drop(self, end: Endpoint) -> None:
         for each in (end, end.other):
             if each is not None and self._ends.pop(each.sock.fileno(), None) is not None:
                 each.sock.close()  # also removes it from epoll
-                self._held[each.name] -= 1
+                self._socket_counts[each.name] -= 1
 
 
 def run(control: socket.socket) -> None:

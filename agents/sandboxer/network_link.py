@@ -23,12 +23,12 @@ _ROUTE: Final = struct.Struct("=BBBBBBBBI")
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _BUFFER_BYTES: Final = 1 << 17
 _TIMEOUT_S: Final = 5.0
-INSIDE: Final = "eth0"
+WORKLOAD_INTERFACE: Final = "eth0"
 NAME_BYTES_MAX: Final = 15
 
 
 @dataclass(frozen=True, slots=True)
-class Wiring:
+class VethConfig:
     """The veth pair and address that connect a workload to the node's bridge."""
 
     bridge: int
@@ -51,7 +51,7 @@ class Interface:
     master: int
 
 
-class Link:
+class Netlink:
     """A minimal rtnetlink(7) client. Formats are from ``linux/rtnetlink.h`` and ``linux/if_link.h``.
 
     The socket stays in the network namespace where it was opened. A workload's process can therefore open one, unshare,
@@ -62,7 +62,7 @@ class Link:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         self._socket.settimeout(_TIMEOUT_S)
         self._socket.bind((0, 0))
-        self._number = 0
+        self._sequence = 0
 
     def close(self) -> None:
         """Close the socket."""
@@ -71,26 +71,26 @@ class Link:
     def add_bridge(self, name: str, alias: str) -> None:
         """Create a bridge, bring it up and set its alias. Raises FileExistsError if the name is taken."""
         body = _interface(0, _UP) + _text(_NAME, name) + _nested(_LINK_INFO, _text(_INFO_KIND, "bridge"))
-        self._ask(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
-        remark = _INTERFACE.pack(socket.AF_UNSPEC, 0, socket.if_nametoindex(name), 0, 0) + _text(_ALIAS, alias)
-        self._ask(_NEW_LINK, 0, remark)
+        self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
+        set_alias = _INTERFACE.pack(socket.AF_UNSPEC, 0, socket.if_nametoindex(name), 0, 0) + _text(_ALIAS, alias)
+        self._request(_NEW_LINK, 0, set_alias)
 
-    def add_pair(self, name: str, master: int, peer: str, peer_network: int | None) -> None:
+    def add_veth(self, name: str, master: int, peer: str, peer_network: int | None) -> None:
         """Create a veth pair: `name` is up and attached to `master`; `peer` is down, in namespace fd `peer_network`."""
-        there = _interface(0, 0) + _text(_NAME, peer)
+        peer_body = _interface(0, 0) + _text(_NAME, peer)
         if peer_network is not None:
-            there += _number(_NETNS_FD, peer_network)
-        pair = _text(_INFO_KIND, "veth") + _nested(_INFO_DATA, _nested(_VETH_PEER, there))
+            peer_body += _number(_NETNS_FD, peer_network)
+        pair = _text(_INFO_KIND, "veth") + _nested(_INFO_DATA, _nested(_VETH_PEER, peer_body))
         body = _interface(0, _UP) + _text(_NAME, name) + _number(_MASTER, master) + _nested(_LINK_INFO, pair)
-        self._ask(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
+        self._request(_NEW_LINK, _CREATE | _EXCLUSIVE, body)
 
     def set_up(self, index: int) -> None:
         """Bring an interface up."""
-        self._ask(_NEW_LINK, 0, _interface(index, _UP))
+        self._request(_NEW_LINK, 0, _interface(index, _UP))
 
     def remove(self, index: int) -> None:
         """Remove an interface and its veth peer. Raises OSError (ENODEV) if it does not exist."""
-        self._ask(_DEL_LINK, 0, _interface(index, 0))
+        self._request(_DEL_LINK, 0, _interface(index, 0))
 
     def add_address(self, index: int, address: str, prefix: int) -> None:
         """Add an IPv4 address to an interface. Idempotent."""
@@ -98,7 +98,7 @@ class Link:
         body = struct.pack("=BBBBi", socket.AF_INET, prefix, 0, _UNIVERSE, index)
         body += _attribute(_LOCAL, packed) + _attribute(_ADDRESS, packed)
         try:
-            self._ask(_NEW_ADDRESS, _CREATE | _EXCLUSIVE, body)
+            self._request(_NEW_ADDRESS, _CREATE | _EXCLUSIVE, body)
         except FileExistsError:
             return
 
@@ -116,59 +116,59 @@ class Link:
     def routes(self) -> list[tuple[IPv4Network, int]]:
         """Return (destination, interface index) for every IPv4 route except default routes."""
         found = []
-        ask = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
-        for body in self._dump(_GET_ROUTE, ask):
+        request = _ROUTE.pack(socket.AF_INET, 0, 0, 0, 0, 0, 0, 0, 0)
+        for body in self._dump(_GET_ROUTE, request):
             fields = dict(_attributes(body[_ROUTE.size :]))
             if _DESTINATION in fields and body[1]:
                 network = IPv4Network((fields[_DESTINATION], body[1]), strict=False)
                 found.append((network, int.from_bytes(fields.get(_OUTPUT, b""), "little")))
         return found
 
-    def _ask(self, kind: int, flags: int, body: bytes) -> None:
+    def _request(self, kind: int, flags: int, body: bytes) -> None:
         self._send(kind, _REQUEST | _ACK | flags, body)
-        list(self._answers())
+        list(self._responses())
 
     def _dump(self, kind: int, body: bytes) -> list[bytes]:
         self._send(kind, _REQUEST | _DUMP, body)
-        return [data for _, data in self._answers()]
+        return [data for _, data in self._responses()]
 
     def _send(self, kind: int, flags: int, body: bytes) -> None:
-        self._number += 1
-        self._socket.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, self._number, 0) + body)
+        self._sequence += 1
+        self._socket.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, self._sequence, 0) + body)
 
-    def _answers(self) -> Iterator[tuple[int, bytes]]:
+    def _responses(self) -> Iterator[tuple[int, bytes]]:
         """Yield (type, body) for each response to the last request. Raises OSError on a netlink error."""
         while True:
             data = self._socket.recv(_BUFFER_BYTES)
             while data:
                 size, kind, _, number, _ = _HEADER.unpack_from(data)
                 body, data = data[_HEADER.size : size], data[-(-size // 4) * 4 :]
-                if number != self._number:
+                if number != self._sequence:
                     continue
                 if kind == _DONE:
                     return
                 if kind == _ERROR:
-                    refusal = -struct.unpack_from("=i", body)[0]
-                    if refusal:
-                        raise OSError(refusal, os.strerror(refusal))
+                    error_number = -struct.unpack_from("=i", body)[0]
+                    if error_number:
+                        raise OSError(error_number, os.strerror(error_number))
                     return
                 yield kind, body
 
 
-def furnish(wiring: Wiring | None, outside: Link | None) -> None:
+def configure_namespace(veth: VethConfig | None, host_netlink: Netlink | None) -> None:
     """Configure this process's new network namespace: loopback and, with `veth`, the link to the bridge."""
-    inside = Link()
-    inside.set_up(socket.if_nametoindex("lo"))
-    if wiring is not None:
-        assert outside is not None, "the host netlink socket must be opened before unsharing"
-        own = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        outside.add_pair(wiring.interface, wiring.bridge, INSIDE, own)
-        os.close(own)
-        index = socket.if_nametoindex(INSIDE)
-        inside.set_up(index)
-        inside.add_address(index, wiring.address, wiring.prefix)
-        outside.close()
-    inside.close()
+    netlink = Netlink()
+    netlink.set_up(socket.if_nametoindex("lo"))
+    if veth is not None:
+        assert host_netlink is not None, "the host netlink socket must be opened before unsharing"
+        namespace_fd = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+        host_netlink.add_veth(veth.interface, veth.bridge, WORKLOAD_INTERFACE, namespace_fd)
+        os.close(namespace_fd)
+        index = socket.if_nametoindex(WORKLOAD_INTERFACE)
+        netlink.set_up(index)
+        netlink.add_address(index, veth.address, veth.prefix)
+        host_netlink.close()
+    netlink.close()
 
 
 def _interface(index: int, flags: int) -> bytes:

@@ -33,7 +33,7 @@ class _Published:
     """(listening socket, workload port)"""
 
 
-class Publisher:
+class PortPublisher:
     """Own a node's listening sockets and supervise the forwarder process."""
 
     def __init__(self, loop: Loop) -> None:
@@ -49,44 +49,44 @@ class Publisher:
             return
         listeners: list[tuple[socket.socket, int]] = []
         try:
-            for host, own in ports:
-                listeners.append((_listen(host), own))
+            for host, workload_port in ports:
+                listeners.append((_listen(host), workload_port))
         except OSError:
-            _end(listeners)
+            _close_listeners(listeners)
             raise
         self._published[name] = _Published(address, listeners)
         if self._control is None:
-            self._start()
+            self._start_helper()
         else:
-            self._tell(name)
+            self._send_listeners(name)
 
-    def withdraw(self, name: str) -> None:
+    def unpublish(self, name: str) -> None:
         """Stop listening for attempt `name`, and close its connections."""
         published = self._published.pop(name, None)
         if published is not None:
-            _end(published.listeners)
+            _close_listeners(published.listeners)
             self._send({"withdraw": name}, [])
 
     def close(self) -> None:
         """Unpublish all ports and stop the forwarder."""
         for name in list(self._published):
-            self.withdraw(name)
-        self._drop()
+            self.unpublish(name)
+        self._stop_helper()
 
-    def _start(self) -> None:
+    def _start_helper(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.settimeout(SEND_TIMEOUT_S)
         parent = os.getpid()
         self.pid = os.fork()
         if self.pid == 0:
-            _serve(theirs, parent)
+            _helper_main(theirs, parent)
         theirs.close()
         self._control = ours
         self._loop.add_reader(ours.fileno(), self._helper_gone)
         for name in list(self._published):
-            self._tell(name)
+            self._send_listeners(name)
 
-    def _tell(self, name: str) -> None:
+    def _send_listeners(self, name: str) -> None:
         published = self._published[name]
         message: dict[str, Any] = {
             "publish": name,
@@ -105,14 +105,14 @@ class Publisher:
 
     def _helper_gone(self) -> None:
         """Schedule a restart. The forwarder never writes, so a readable control socket means that it exited."""
-        self._drop()
+        self._stop_helper()
         self._loop.call_later(RESTART_S, self._restart)
 
     def _restart(self) -> None:
         if self._control is None and self._published:
-            self._start()
+            self._start_helper()
 
-    def _drop(self) -> None:
+    def _stop_helper(self) -> None:
         if self._control is None:
             return
         self._loop.remove(self._control.fileno())
@@ -134,19 +134,19 @@ def _listen(port: int) -> socket.socket:
         listener.setblocking(False)
     except OSError as error:
         listener.close()
-        why = "already in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
-        raise OSError(error.errno, f"port {port} of this node: {why}") from error
+        reason = "already in use" if error.errno == errno.EADDRINUSE else str(error.strerror)
+        raise OSError(error.errno, f"port {port} of this node: {reason}") from error
     return listener
 
 
-def _end(listeners: list[tuple[socket.socket, int]]) -> None:
+def _close_listeners(listeners: list[tuple[socket.socket, int]]) -> None:
     for listener, _ in listeners:
         with contextlib.suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)
         listener.close()
 
 
-def _serve(control: socket.socket, parent: int) -> None:
+def _helper_main(control: socket.socket, parent: int) -> None:
     """Run as the forwarder process, after dropping the sandboxer's signal handlers, fds and privileges."""
     try:
         signal.set_wakeup_fd(-1)
@@ -160,7 +160,7 @@ def _serve(control: socket.socket, parent: int) -> None:
             if int(entry) > 2 and int(entry) != control.fileno():
                 with contextlib.suppress(OSError):
                     os.close(int(entry))
-        capabilities.drop_all()
+        capabilities.drop_capabilities()
         linux.prctl(linux.PR_SET_NO_NEW_PRIVS, 1)
         network_forward.run(control)
     finally:

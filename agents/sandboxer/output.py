@@ -41,7 +41,7 @@ class Outputs:
         """The agent's data directory."""
         return os.path.dirname(self._directory)
 
-    def work(self, name: str) -> str:
+    def work_dir(self, name: str) -> str:
         """Return an attempt's working directory."""
         return os.path.join(self._directory, name, WORK)
 
@@ -50,10 +50,10 @@ class Outputs:
         found = {}
         for name in os.listdir(self._directory):
             with contextlib.suppress(OSError):
-                found[name] = os.stat(self.work(name), follow_symlinks=False).st_uid
+                found[name] = os.stat(self.work_dir(name), follow_symlinks=False).st_uid
         return found
 
-    def open(self, name: str, user: int = 0) -> tuple[int, int]:
+    def open(self, name: str, uid: int = 0) -> tuple[int, int]:
         """Create an attempt's files, owned by `uid` unless it is 0. Return (stdout, stderr) fds for the caller to
         close.
         """
@@ -67,7 +67,7 @@ class Outputs:
             os.close(first)
             raise
         try:
-            self._furnish(name, user, first, second)
+            self._create_work_dir(name, uid, first, second)
         except OSError:
             os.close(first)
             os.close(second)
@@ -75,17 +75,17 @@ class Outputs:
         self.watch(name)
         return first, second
 
-    def _furnish(self, name: str, user: int, *files: int) -> None:
+    def _create_work_dir(self, name: str, uid: int, *files: int) -> None:
         """Create the working and temporary directories, and chown them and `files` to `uid`."""
-        work = self.work(name)
+        work = self.work_dir(name)
         temporary = os.path.join(work, TEMPORARY)
         for directory in (work, temporary):
             with contextlib.suppress(FileExistsError):
                 os.mkdir(directory, 0o700)
-        if user:
-            places: tuple[int | str, ...] = (*files, temporary, work)
-            for place in places:
-                os.chown(place, user, user)
+        if uid:
+            targets: tuple[int | str, ...] = (*files, temporary, work)
+            for target in targets:
+                os.chown(target, uid, uid)
 
     def watch(self, name: str) -> None:
         """Start enforcing the size limit on an attempt's output."""
@@ -94,7 +94,7 @@ class Outputs:
     def unwatch(self, name: str) -> None:
         """Enforce the size limit one last time, then stop watching."""
         if name in self._watched:
-            self._bound(name)
+            self._trim(name)
             del self._watched[name]
 
     def discard(self, name: str) -> None:
@@ -103,7 +103,7 @@ class Outputs:
         If the workload left files there, a background ``rm`` deletes them, because the tree may be huge or very deep.
         """
         self._watched.pop(name, None)
-        path, work = self.path(name), self.work(name)
+        path, work = self.path(name), self.work_dir(name)
         try:
             for stream in STREAMS:
                 os.unlink(os.path.join(path, stream))
@@ -113,12 +113,12 @@ class Outputs:
             with contextlib.suppress(OSError):
                 os.posix_spawnp("rm", ["rm", "-rf", "--", path], os.environ)
 
-    def bound_all(self) -> None:
+    def trim_all(self) -> None:
         """Enforce the size limit on every watched file. Call this every `CHECK_S`."""
         for name in self._watched:
-            self._bound(name)
+            self._trim(name)
 
-    def _bound(self, name: str) -> None:
+    def _trim(self, name: str) -> None:
         sizes = self._watched[name]
         for stream in STREAMS:
             path = os.path.join(self.path(name), stream)

@@ -23,8 +23,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from agents.sandboxer import birth, init_image, linux, namespaces
-from agents.sandboxer.birth import EXEC_MARK, REPORT_BYTES_MAX, Means, Plan, Ready
-from agents.sandboxer.meeting import Meeting
+from agents.sandboxer.birth import EXEC_MARK, REPORT_BYTES_MAX, IsolationFeatures, SpawnConfig, SharedResources
+from agents.sandboxer.meeting import SyncSocket
 
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -41,14 +41,14 @@ class Child:
     """Pipe that yields `EXEC_MARK` and EOF if exec succeeded, or else a JSON error."""
     gate: int
 
-    def go(self) -> None:
+    def allow_exec(self) -> None:
         """Let the main process exec the command."""
         with contextlib.suppress(BrokenPipeError):
             os.write(self.gate, b"g")
         os.close(self.gate)
         self.gate = -1
 
-    def abandon(self) -> None:
+    def abort(self) -> None:
         """Kill and reap the forked processes without running the command."""
         for fd in (self.gate, self.report):
             if fd >= 0:
@@ -61,16 +61,16 @@ class Child:
 class Spawner:
     """Fork workloads. Use one instance per sandboxer, from a single thread."""
 
-    def __init__(self, means: Means) -> None:
-        self._means = means
+    def __init__(self, features: IsolationFeatures) -> None:
+        self._features = features
         self._helper = -1
         self._own_namespace = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
         null = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
         files = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._ready = Ready(means, null, init_image.memory_file(), files)
+        self._shared = SharedResources(features, null, init_image.create_init_memfd(), files)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files[1], files[1]))  # each workload needs several fds
 
-    def spawn(self, plan: Plan) -> Child:
+    def spawn(self, config: SpawnConfig) -> Child:
         """Fork a workload's init and main process.
 
         Raises:
@@ -83,57 +83,59 @@ class Spawner:
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, birth.SIGNALS)
         main = (gate_read, gate_write, report_write)
         try:
-            if self._means.user_namespace:
-                self._fork_in_user_namespace(plan, parent, child, main)
-            elif self._means.namespaces:
+            if self._features.rootless:
+                self._fork_in_user_namespace(config, parent, child, main)
+            elif self._features.namespaces:
                 linux.unshare(linux.CLONE_NEWPID)
-                self._fork(plan, parent, child, main)
+                self._fork(config, parent, child, main)
             else:
-                self._fork_main(plan, parent, child, main)
+                self._fork_main(config, parent, child, main)
             if child.init_pid:
                 child.init_pidfd = os.pidfd_open(child.init_pid)
             child.pidfd = os.pidfd_open(child.pid)
         except BaseException:
-            child.abandon()
+            child.abort()
             raise
         finally:
-            if self._means.namespaces and not self._means.user_namespace:
+            if self._features.namespaces and not self._features.rootless:
                 linux.setns(self._own_namespace, linux.CLONE_NEWPID)
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             os.close(gate_read)
             os.close(report_write)
         return child
 
-    def _fork(self, plan: Plan, parent: int, child: Child, main: tuple[int, int, int]) -> None:
+    def _fork(self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]) -> None:
         """Fork init, then main, into the newly unshared PID namespace."""
-        meeting = Meeting()
+        sync = SyncSocket()
         try:
             child.init_pid = os.fork()
             if child.init_pid == 0:
-                birth.become_init(self._ready, plan, parent, self._helper, meeting)
-            self._fork_main(plan, parent, child, main, meeting)
+                birth.run_init(self._shared, config, parent, self._helper, sync)
+            self._fork_main(config, parent, child, main, sync)
         finally:
-            meeting.close()
+            sync.close()
 
     def _fork_main(
-        self, plan: Plan, parent: int, child: Child, main: tuple[int, int, int], meeting: Meeting | None = None
+        self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int], sync: SyncSocket | None = None
     ) -> None:
         gate_read, gate_write, report_write = main
         child.pid = os.fork()
         if child.pid == 0:
             os.close(gate_write)
-            birth.become_main(self._ready, plan, parent, gate_read, report_write, meeting)
+            birth.run_main(self._shared, config, parent, gate_read, report_write, sync)
 
-    def _fork_in_user_namespace(self, plan: Plan, parent: int, child: Child, main: tuple[int, int, int]) -> None:
+    def _fork_in_user_namespace(
+        self, config: SpawnConfig, parent: int, child: Child, main: tuple[int, int, int]
+    ) -> None:
         """Fork init and main through a helper process that enters a user namespace (rootless mode)."""
         read, write = os.pipe2(os.O_CLOEXEC)
         helper = os.fork()
         if helper == 0:
             try:
                 self._helper = os.getpid()
-                namespaces.enter_user(os.geteuid(), os.getegid())
+                namespaces.enter_rootless_userns(os.geteuid(), os.getegid())
                 linux.unshare(linux.CLONE_NEWPID)
-                self._fork(plan, parent, child, main)
+                self._fork(config, parent, child, main)
                 os.write(write, json.dumps({"init": child.init_pid, "pid": child.pid}).encode())
             except BaseException as error:
                 if child.init_pid:
@@ -145,13 +147,13 @@ class Spawner:
         os.waitpid(helper, 0)
         os.set_blocking(read, False)  # its children hold the write end until they exec
         with open(read, "rb", buffering=0) as pipe:
-            said = json.loads(pipe.read(REPORT_BYTES_MAX) or b'{"why": "the helper was killed"}')
-        if "why" in said:
-            raise OSError(f"user namespace: {said['why']}")
-        child.init_pid, child.pid = said["init"], said["pid"]
+            result = json.loads(pipe.read(REPORT_BYTES_MAX) or b'{"why": "the helper was killed"}')
+        if "why" in result:
+            raise OSError(f"user namespace: {result['why']}")
+        child.init_pid, child.pid = result["init"], result["pid"]
 
 
-def read_report(data: bytes) -> str | None:
+def parse_exec_report(data: bytes) -> str | None:
     """Parse the full contents of the `Child.report` pipe.
 
     Returns:

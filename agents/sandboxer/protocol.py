@@ -151,7 +151,7 @@ def _read_memfd(fd: int, size: object) -> bytes:
     return b"".join(parts)
 
 
-def reachable_path(directory: str, directory_fd: int) -> str:
+def socket_path(directory: str, directory_fd: int) -> str:
     """Return a path to the socket in `directory` that is short enough for a Unix socket address."""
     path = os.path.join(directory, SOCKET_NAME)
     return path if len(os.fsencode(path)) <= PATH_BYTES_MAX else f"/proc/self/fd/{directory_fd}/{SOCKET_NAME}"

@@ -11,21 +11,21 @@ from typing import TYPE_CHECKING, Any, Final
 
 from agents.sandboxer import adoption, birth, exit_status, fence, process, protocol
 from agents.sandboxer import events as ev
-from agents.sandboxer.cgroups.base import Backend
-from agents.sandboxer.core import Core
+from agents.sandboxer.cgroups.base import CgroupBackend
+from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.launcher import Launcher
 from agents.sandboxer.output import CHECK_S
 from agents.sandboxer.spec import Key, Spec
 
 if TYPE_CHECKING:
-    from agents.sandboxer.surroundings import Journal, Kernel, Loop, Network, Outputs, Spawner, Tracer
-    from agents.sandboxer.users import Users
+    from agents.sandboxer.surroundings import Journal, Kernel, EventLoop, Network, Outputs, Spawner, Tracer
+    from agents.sandboxer.users import UidAllocator
 
 EMPTY_CHECK_S: Final = 0.002
 EMPTY_CHECK_S_MAX: Final = 0.1
-FOREIGN_STATUS_S_MAX: Final = 10.0
+ADOPTED_STATUS_TIMEOUT_S: Final = 10.0
 """How long to wait for the exit status of an adopted process, which its new parent may be slow to reap."""
-FOREIGN_CHECK_S: Final = 0.01
+ADOPTED_STATUS_POLL_S: Final = 0.01
 OOM_CHECK_S: Final = 0.005
 OOM_CHECKS_MAX: Final = 200
 REMOVE_RETRY_S: Final = 0.01
@@ -35,7 +35,7 @@ RUN_EVENTS: Final = {"started": "start", "stopping": "stop", "exited": "exit", "
 
 
 @dataclass(slots=True)
-class Handle:
+class AttemptHandle:
     """PIDs and file descriptors of one attempt."""
 
     key: Key
@@ -45,7 +45,7 @@ class Handle:
     init_pid: int
     init_pidfd: int
     report: int = -1
-    said: bytes = b""
+    report_data: bytes = b""
     oom: int = -1
     adopted: bool = False
     main_gone: bool = False
@@ -59,9 +59,9 @@ class Runtime:
     def __init__(
         self,
         *,
-        loop: Loop,
-        core: Core,
-        backend: Backend,
+        loop: EventLoop,
+        core: SandboxCore,
+        backend: CgroupBackend,
         journal: Journal,
         outputs: Outputs,
         tracer: Tracer,
@@ -69,9 +69,9 @@ class Runtime:
         kernel: Kernel,
         spawner: Spawner,
         environment: dict[str, str],
-        users: Users | None,
-        recall: adoption.Recall,
-        say: Callable[[ev.Reply | ev.Refuse | ev.Announce | ev.Finish], None],
+        uid_allocator: UidAllocator | None,
+        recovery: adoption.Recovery,
+        notify: Callable[[ev.Reply | ev.Reject | ev.Announce | ev.Finish], None],
     ) -> None:
         self._loop = loop
         self._core = core
@@ -80,35 +80,35 @@ class Runtime:
         self._outputs = outputs
         self._network = network
         self._tracer = tracer
-        self._say = say
-        self._launcher = Launcher(backend, outputs, network, kernel, spawner, environment, users)
-        self._handles: dict[Key, Handle] = {}
+        self._notify = notify
+        self._launcher = Launcher(backend, outputs, network, kernel, spawner, environment, uid_allocator)
+        self._handles: dict[Key, AttemptHandle] = {}
         self._events: deque[ev.Event] = deque()
         self._stepping = False
         self._tick_ns: int | None = None
         self._kernel = kernel
         self._boot_id = kernel.boot_id()
-        self._leftovers = recall.leftovers
-        for key, item in recall.found.items():
+        self._orphan_cgroups = recovery.orphan_cgroups
+        for key, item in recovery.processes.items():
             self._adopt(key, item)
-        network.clean()
+        network.remove_stale()
 
     # -- events and effects -----------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Execute the effects of recovery, and start watching the adopted processes."""
-        for effect in self._core.birth_effects():
-            self._perform(effect)
-        for name in self._leftovers:
+        for effect in self._core.recovery_effects():
+            self._execute(effect)
+        for name in self._orphan_cgroups:
             self._release(name, self._loop.now_ns())
         for handle in list(self._handles.values()):
             self._watch(handle)
-        self._loop.call_later(CHECK_S, self._bound_outputs)
+        self._loop.call_later(CHECK_S, self._trim_outputs)
         self._set_timer()
 
     def dispatch(self, event: ev.Event) -> None:
         """Apply an event and execute its effects. Events raised by those effects are queued, not nested."""
-        if isinstance(event, ev.ShutdownAsked) and event.stop_workloads:
+        if isinstance(event, ev.ShutdownRequested) and event.stop_workloads:
             self._tracer.emit("note", text="sandboxer stops its workloads")
         self._events.append(event)
         if self._stepping:
@@ -117,7 +117,7 @@ class Runtime:
         try:
             while self._events:
                 for effect in self._core.step(self._events.popleft(), self._loop.now_ns()):
-                    self._perform(effect)
+                    self._execute(effect)
         finally:
             self._stepping = False
         self._set_timer()
@@ -145,9 +145,9 @@ class Runtime:
                 if pid not in known:
                     self._kernel.reap(pid)
 
-    def _perform(self, effect: ev.Effect) -> None:
+    def _execute(self, effect: ev.Effect) -> None:
         match effect:
-            case ev.Journal():
+            case ev.AppendJournal():
                 self._journal.append(effect.sequence, effect.record)
             case ev.Spawn():
                 self._spawn(effect.spec)
@@ -161,19 +161,19 @@ class Runtime:
                 self._launcher.discard(protocol.directory_name(*effect.key))
             case ev.Announce():
                 self._trace(effect)
-                self._say(effect)
+                self._notify(effect)
             case ev.Fenced():
                 self._trace_run("fenced", effect.record, deadline_ns=effect.deadline_ns)
             case ev.TimedOut():
                 self._trace_run("timeout", effect.record, active_deadline_ms=effect.active_deadline_ms)
-            case ev.LeaseOver():
+            case ev.LeaseExpired():
                 node = self._tracer.node
                 self._tracer.emit("lease", do="expire", node=node, deadline_ns=effect.deadline_ns, fenced=effect.fenced)
-            case ev.KeepLease():
+            case ev.SaveLease():
                 with contextlib.suppress(OSError):  # the next sandboxer then errs on the side of stopping workloads
-                    self._backend.keep_lease(fence.encode(effect.lease, self._boot_id))
-            case ev.Reply() | ev.Refuse() | ev.Finish():
-                self._say(effect)
+                    self._backend.save_lease(fence.encode(effect.lease, self._boot_id))
+            case ev.Reply() | ev.Reject() | ev.Finish():
+                self._notify(effect)
 
     def _trace(self, effect: ev.Announce) -> None:
         ended = {"exit": effect.record["exit"]} if effect.kind == "exited" else {}
@@ -194,37 +194,37 @@ class Runtime:
         self._tick_ns = None
         self.dispatch(ev.Tick())
 
-    def _bound_outputs(self) -> None:
-        self._outputs.bound_all()
-        self._loop.call_later(CHECK_S, self._bound_outputs)
+    def _trim_outputs(self) -> None:
+        self._outputs.trim_all()
+        self._loop.call_later(CHECK_S, self._trim_outputs)
 
     # -- starting ---------------------------------------------------------------------------------
 
     def _spawn(self, spec: Spec) -> None:
-        key = spec.card.key
+        key = spec.meta.key
         name = protocol.directory_name(*key)
         try:
             child = self._launcher.launch(spec, name, lambda: self._may_run(spec))
-        except fence.LeaseOver:
-            self.dispatch(ev.StartBarred(key))
+        except fence.LeaseExpiredError:
+            self.dispatch(ev.StartFenced(key))
             return
         except OSError as error:
             where = f" ({error.filename})" if error.filename else ""
             self.dispatch(ev.StartFailed(key, f"preparing its sandbox: {error.strerror or error}{where}"))
             return
-        handle = Handle(key, name, child.pid, child.pidfd, child.init_pid, child.init_pidfd, child.report)
+        handle = AttemptHandle(key, name, child.pid, child.pidfd, child.init_pid, child.init_pidfd, child.report)
         handle.oom = self._backend.watch_oom(name)
         self._handles[key] = handle
         self._watch(handle)
-        self._loop.add_reader(handle.report, lambda: self._reported(handle))
+        self._loop.add_reader(handle.report, lambda: self._read_report(handle))
         self.dispatch(ev.Spawned(key, child.pid, self._kernel.wall_ms()))
 
     def _may_run(self, spec: Spec) -> bool:
         """Check the lease one last time before exec."""
         lease = self._core.lease
-        return fence.may_run(lease, spec.card.on_disconnect, lease.registration, self._loop.now_ns())
+        return fence.may_run(lease, spec.meta.on_disconnect, lease.registration, self._loop.now_ns())
 
-    def _reported(self, handle: Handle, *, ended: bool = False) -> None:
+    def _read_report(self, handle: AttemptHandle, *, ended: bool = False) -> None:
         """Read the child's report pipe, and dispatch the result at EOF or once the child has `ended`."""
         while True:
             try:
@@ -235,31 +235,31 @@ class Runtime:
                 break
             if not data:
                 break
-            handle.said += data
+            handle.report_data += data
         self._close_fd(handle, "report")
-        said = process.read_report(handle.said)
-        if said == "":
+        result = process.parse_exec_report(handle.report_data)
+        if result == "":
             self.dispatch(ev.Executed(handle.key))
-        elif said is not None:
-            self.dispatch(ev.StartFailed(handle.key, said))
+        elif result is not None:
+            self.dispatch(ev.StartFailed(handle.key, result))
         # None: it was killed before reporting, and its exit status will say how.
 
     # -- adopting ---------------------------------------------------------------------------------
 
-    def _adopt(self, key: Key, found: adoption.Found) -> None:
-        handle = Handle(key, found.name, found.pid, found.pidfd, found.init_pid, found.init_pidfd)
+    def _adopt(self, key: Key, found: adoption.AdoptedProcesses) -> None:
+        handle = AttemptHandle(key, found.name, found.pid, found.pidfd, found.init_pid, found.init_pidfd)
         handle.adopted = True
         handle.main_gone = found.pidfd < 0
         handle.init_gone = found.init_pidfd < 0
         handle.oom = -1 if handle.main_gone else self._backend.watch_oom(found.name)
         self._handles[key] = handle
         self._outputs.watch(found.name)
-        self._launcher.adopt(found.name, found.user)
+        self._launcher.adopt(found.name, found.uid)
         if found.network is not None and not handle.main_gone:
             with contextlib.suppress(OSError, KeyError, TypeError, ValueError):
                 self._network.adopt(found.name, found.network)
 
-    def _watch(self, handle: Handle) -> None:
+    def _watch(self, handle: AttemptHandle) -> None:
         if not handle.main_gone:
             self._loop.add_reader(handle.pidfd, lambda: self._main_readable(handle))
         if handle.init_pidfd >= 0 and not handle.init_gone:
@@ -285,34 +285,34 @@ class Runtime:
             self._backend.kill(name)
         self._check_empty(key)
 
-    def _main_readable(self, handle: Handle) -> None:
+    def _main_readable(self, handle: AttemptHandle) -> None:
         """Reap the exited main process and dispatch its exit status."""
         try:
             status = self._kernel.wait(handle.pidfd)
         except ChildProcessError:
             self._loop.remove(handle.pidfd)
-            self._ask_foreign(handle, self._loop.now_ns() + int(FOREIGN_STATUS_S_MAX * 1e9))
+            self._poll_adopted_status(handle, self._loop.now_ns() + int(ADOPTED_STATUS_TIMEOUT_S * 1e9))
             return
         if status is not None:
-            self._main_ended(handle, status)
+            self._main_exited(handle, status)
 
-    def _ask_foreign(self, handle: Handle, deadline_ns: int) -> None:
+    def _poll_adopted_status(self, handle: AttemptHandle, deadline_ns: int) -> None:
         """Poll for the exit status of an adopted process until `deadline_ns`, then report it as unknown."""
-        status = exit_status.of_stranger(self._kernel, handle.pid, handle.pidfd)
+        status = exit_status.adopted_wait_status(self._kernel, handle.pid, handle.pidfd)
         if status is None and self._loop.now_ns() < deadline_ns:
-            self._loop.call_later(FOREIGN_CHECK_S, lambda: self._ask_foreign(handle, deadline_ns))
+            self._loop.call_later(ADOPTED_STATUS_POLL_S, lambda: self._poll_adopted_status(handle, deadline_ns))
             return
-        self._main_ended(handle, exit_status.decoded(status))
+        self._main_exited(handle, exit_status.decode_wait_status(status))
 
-    def _main_ended(self, handle: Handle, status: ev.Status) -> None:
+    def _main_exited(self, handle: AttemptHandle, status: ev.ExitStatus) -> None:
         handle.main_gone = True
         if handle.report >= 0:
-            self._reported(handle, ended=True)  # the exec result must precede the exit
+            self._read_report(handle, ended=True)  # the exec result must precede the exit
         if handle.pidfd >= 0:
             self._loop.remove(handle.pidfd)
         self.dispatch(ev.MainExited(handle.key, status, self._backend.oom_kills(handle.name)))
 
-    def _init_readable(self, handle: Handle) -> None:
+    def _init_readable(self, handle: AttemptHandle) -> None:
         with contextlib.suppress(ChildProcessError):  # an adopted init is not our child
             if self._kernel.wait(handle.init_pidfd) is None:
                 return
@@ -320,68 +320,70 @@ class Runtime:
         handle.init_gone = True
         self._check_empty(handle.key)
 
-    def _oom_readable(self, handle: Handle) -> None:
-        self._kernel.take_event(handle.oom)
-        self._look_for_oom(handle, 0)
+    def _oom_readable(self, handle: AttemptHandle) -> None:
+        self._kernel.drain_eventfd(handle.oom)
+        self._poll_oom_kills(handle, 0)
 
-    def _look_for_oom(self, handle: Handle, looked: int) -> None:
+    def _poll_oom_kills(self, handle: AttemptHandle, polls: int) -> None:
         """Poll the OOM kill counter, because the notification arrives just before the counter is incremented."""
         if handle.key not in self._handles or handle.oom < 0:
             return
         kills = self._backend.oom_kills(handle.name)
         if kills:
-            self.dispatch(ev.OomSeen(handle.key, kills))
-        elif looked < OOM_CHECKS_MAX:
-            self._loop.call_later(OOM_CHECK_S, lambda: self._look_for_oom(handle, looked + 1))
+            self.dispatch(ev.OomKilled(handle.key, kills))
+        elif polls < OOM_CHECKS_MAX:
+            self._loop.call_later(OOM_CHECK_S, lambda: self._poll_oom_kills(handle, polls + 1))
 
-    def _check_empty(self, key: Key, pause_s: float = EMPTY_CHECK_S) -> None:
+    def _check_empty(self, key: Key, delay_s: float = EMPTY_CHECK_S) -> None:
         """Dispatch `CgroupEmpty` once all of the attempt's processes are gone, polling with backoff until then."""
         handle = self._handles.get(key)
-        if (handle is None or self._parents_gone(handle)) and not self._backend.members(protocol.directory_name(*key)):
+        if (handle is None or self._main_and_init_gone(handle)) and not self._backend.members(
+            protocol.directory_name(*key)
+        ):
             if handle is not None:
-                self._forget(handle)
-            self.dispatch(ev.GroupEmpty(key))
+                self._close_handle(handle)
+            self.dispatch(ev.CgroupEmpty(key))
             return
         if handle is not None:
             if handle.checking:
                 return
             handle.checking = True
-        self._loop.call_later(pause_s, lambda: self._check_again(key, pause_s))
+        self._loop.call_later(delay_s, lambda: self._check_again(key, delay_s))
 
-    def _parents_gone(self, handle: Handle) -> bool:
+    def _main_and_init_gone(self, handle: AttemptHandle) -> bool:
         """Return whether the main process and init have exited.
 
         With real cgroups, an adopted init is not waited for. It is not in the cgroup, and it exits only after another
         process has reaped the main process.
         """
         return handle.main_gone and (
-            handle.init_gone or handle.init_pidfd < 0 or (handle.adopted and self._backend.confines)
+            handle.init_gone or handle.init_pidfd < 0 or (handle.adopted and self._backend.enforces_limits)
         )
 
-    def _check_again(self, key: Key, pause_s: float) -> None:
+    def _check_again(self, key: Key, delay_s: float) -> None:
         handle = self._handles.get(key)
         if handle is not None:
             handle.checking = False
         if key in self._core.live():
-            self._check_empty(key, min(pause_s * 2, EMPTY_CHECK_S_MAX))
+            self._check_empty(key, min(delay_s * 2, EMPTY_CHECK_S_MAX))
 
-    def _forget(self, handle: Handle) -> None:
+    def _close_handle(self, handle: AttemptHandle) -> None:
         del self._handles[handle.key]
         self._network.disconnect(handle.name)
         for field in ("report", "pidfd", "init_pidfd", "oom"):
             self._close_fd(handle, field)
 
-    def _close_fd(self, handle: Handle, field: str) -> None:
+    def _close_fd(self, handle: AttemptHandle, field: str) -> None:
         fd = getattr(handle, field)
         if fd >= 0:
             self._loop.remove(fd)
             self._kernel.close(fd)
             setattr(handle, field, -1)
 
-    def _release(self, name: str, began_ns: int) -> None:
+    def _release(self, name: str, started_ns: int) -> None:
         self._outputs.unwatch(name)
         with contextlib.suppress(OSError):
             if self._backend.remove(name):
                 return
-        if self._loop.now_ns() - began_ns < REMOVE_S_MAX * 1e9:
-            self._loop.call_later(REMOVE_RETRY_S, lambda: self._release(name, began_ns))
+        if self._loop.now_ns() - started_ns < REMOVE_S_MAX * 1e9:
+            self._loop.call_later(REMOVE_RETRY_S, lambda: self._release(name, started_ns))

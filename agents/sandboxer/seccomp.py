@@ -62,29 +62,29 @@ def assemble(machine: str) -> bytes | None:
         return None
     program = [_load(_AT_ARCH), (_EQUAL, 1, 0, _AUDIT_ARCH[machine]), _return(_RET_KILL), _load(_AT_NUMBER)]
     if machine == "x86_64":
-        program += [(_AT_LEAST, 0, 1, _X32_BIT), _refuse(errno.ENOSYS)]
-    checked = syscalls.numbers(syscalls.CHECKED, machine)
+        program += [(_AT_LEAST, 0, 1, _X32_BIT), _deny(errno.ENOSYS)]
+    checked = syscalls.syscall_numbers(syscalls.ARGUMENT_CHECKED, machine)
     for name, check in (("clone", _check_clone()), ("socket", _check_socket()), ("ioctl", _check_ioctl())):
         program += [(_EQUAL, 0, len(check), checked[name]), *check]
-    for number in sorted(syscalls.numbers(syscalls.ABSENT, machine).values()):
-        program += [(_EQUAL, 0, 1, number), _refuse(errno.ENOSYS)]
-    program += [(_ABOVE, 0, 1, syscalls.NEWEST), _refuse(errno.ENOSYS)]
-    program += _search(_ranges(sorted(syscalls.allowed(machine).values())))
+    for number in sorted(syscalls.syscall_numbers(syscalls.UNIMPLEMENTED, machine).values()):
+        program += [(_EQUAL, 0, 1, number), _deny(errno.ENOSYS)]
+    program += [(_ABOVE, 0, 1, syscalls.NEWEST_SYSCALL), _deny(errno.ENOSYS)]
+    program += _search(_ranges(sorted(syscalls.allowed_syscalls(machine).values())))
     return b"".join(struct.pack("<HBBI", *instruction) for instruction in program)
 
 
-def filter_here() -> Filter | None:
+def native_filter() -> Filter | None:
     """Return the filter for this machine's architecture, or None."""
     code = assemble(platform.machine())
     return None if code is None else Filter(code)
 
 
-def works() -> str:
+def probe() -> str:
     """Try installing the filter in a child process. Return an error message, or "" on success."""
-    code = filter_here()
+    code = native_filter()
     if code is None:
         return f"no table of system calls for {platform.machine()}"
-    return linux.tried(code.install)
+    return linux.try_in_child(code.install)
 
 
 def _ranges(numbers: Sequence[int]) -> list[tuple[int, int]]:
@@ -102,31 +102,31 @@ def _search(ranges: list[tuple[int, int]]) -> list[Instruction]:
     """Emit a binary search that allows the numbers in `ranges` and denies the rest."""
     if len(ranges) == 1:
         first, last = ranges[0]
-        return [(_AT_LEAST, 0, 1, first), (_ABOVE, 0, 1, last), _refuse(errno.EPERM), _return(_RET_ALLOW)]
+        return [(_AT_LEAST, 0, 1, first), (_ABOVE, 0, 1, last), _deny(errno.EPERM), _return(_RET_ALLOW)]
     middle = len(ranges) // 2
     below, above = _search(ranges[:middle]), _search(ranges[middle:])
     return [(_AT_LEAST, 0, 1, ranges[middle][0]), (_JUMP, 0, 0, len(below)), *below, *above]
 
 
 def _check_clone() -> list[Instruction]:
-    return [_argument(0), (_ANY_BIT, 0, 1, NAMESPACE_FLAGS), _refuse(errno.EPERM), _return(_RET_ALLOW)]
+    return [_argument(0), (_ANY_BIT, 0, 1, NAMESPACE_FLAGS), _deny(errno.EPERM), _return(_RET_ALLOW)]
 
 
 def _check_socket() -> list[Instruction]:
     count = len(SOCKET_FAMILIES)
-    tests = [(_EQUAL, count - place, 0, family) for place, family in enumerate(SOCKET_FAMILIES)]
-    return [_argument(0), *tests, _refuse(errno.EAFNOSUPPORT), _return(_RET_ALLOW)]
+    tests = [(_EQUAL, count - index, 0, family) for index, family in enumerate(SOCKET_FAMILIES)]
+    return [_argument(0), *tests, _deny(errno.EAFNOSUPPORT), _return(_RET_ALLOW)]
 
 
 def _check_ioctl() -> list[Instruction]:
     count = len(TERMINAL_INJECTION)
-    tests = [(_EQUAL, count - place, 0, request) for place, request in enumerate(TERMINAL_INJECTION)]
-    return [_argument(1), *tests, _return(_RET_ALLOW), _refuse(errno.EPERM)]
+    tests = [(_EQUAL, count - index, 0, request) for index, request in enumerate(TERMINAL_INJECTION)]
+    return [_argument(1), *tests, _return(_RET_ALLOW), _deny(errno.EPERM)]
 
 
-def _argument(place: int) -> Instruction:
+def _argument(index: int) -> Instruction:
     """Load the low 32 bits of an argument. The kernel ignores the high bits of the arguments checked here."""
-    return _load(_AT_ARGUMENTS + 8 * place)
+    return _load(_AT_ARGUMENTS + 8 * index)
 
 
 def _load(offset: int) -> Instruction:
@@ -137,5 +137,5 @@ def _return(value: int) -> Instruction:
     return (_RETURN, 0, 0, value)
 
 
-def _refuse(number: int) -> Instruction:
+def _deny(number: int) -> Instruction:
     return _return(_RET_ERRNO | number)

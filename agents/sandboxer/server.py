@@ -43,17 +43,17 @@ class Server:
         self._clients: dict[int, Client] = {}
         self._next_number = 1
         self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        self._path = protocol.reachable_path(directory, self._directory_fd)
+        self._path = protocol.socket_path(directory, self._directory_fd)
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
-        self._take: Callable[[int, protocol.Json], None]
-        self._left: Callable[[int], None]
+        self._on_message: Callable[[int, protocol.Json], None]
+        self._on_disconnect: Callable[[int], None]
 
-    def listen(self, take: Callable[[int, protocol.Json], None], left: Callable[[int], None]) -> None:
+    def listen(self, on_message: Callable[[int, protocol.Json], None], on_disconnect: Callable[[int], None]) -> None:
         """Start listening. The caller holds the directory lock, so any existing socket file is stale.
 
         `on_message` receives (client number, message) and may raise ProtocolError to disconnect the client.
         """
-        self._take, self._left = take, left
+        self._on_message, self._on_disconnect = on_message, on_disconnect
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._path)
         umask = os.umask(0o177)
@@ -87,7 +87,7 @@ class Server:
         except OSError:
             return
         pid, uid, _ = _UCRED.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))
-        if uid not in (0, os.geteuid()) or linux.sees_less(pid) or len(self._clients) >= CLIENTS_MAX:
+        if uid not in (0, os.geteuid()) or linux.in_other_pid_namespace(pid) or len(self._clients) >= CLIENTS_MAX:
             sock.close()
             return
         sock.setblocking(False)
@@ -100,7 +100,7 @@ class Server:
         if self._clients.pop(client.number, None) is not None:
             self._loop.remove(client.sock.fileno())
             client.sock.close()
-            self._left(client.number)
+            self._on_disconnect(client.number)
 
     def send(self, number: int, message: protocol.Json) -> None:
         """Queue a message for a client, if it is still connected. Never blocks."""
@@ -136,7 +136,7 @@ class Server:
                     self._drop(client)
                     return
                 self._tracer.observe(message.get("lc"), message.get("hlc"))
-                self._take(client.number, message)
+                self._on_message(client.number, message)
         except BlockingIOError:
             return
         except (OSError, protocol.ProtocolError):

@@ -34,7 +34,7 @@ class BadSpec(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Card:
+class AttemptMeta:
     """The part of a spec that is needed to supervise an attempt. It is persisted across sandboxer restarts."""
 
     allocation: str
@@ -58,7 +58,7 @@ class Card:
 class Spec:
     """Everything needed to start a workload."""
 
-    card: Card
+    meta: AttemptMeta
     command: tuple[str, ...]
     env: dict[str, str]
     cpu_millicores: int
@@ -87,7 +87,7 @@ def parse(fields: Any) -> Spec:
     on_disconnect = _text(fields, "on_disconnect")
     if on_disconnect not in (REPLACE, KEEP, STOP):
         raise BadSpec(f"on_disconnect is {on_disconnect!r}, not replace, keep or stop")
-    card = Card(
+    meta = AttemptMeta(
         allocation=allocation,
         epoch=_number(fields, "epoch", 1, EPOCH_MAX),
         attempt=_number(fields, "attempt", 0, EPOCH_MAX),
@@ -101,7 +101,7 @@ def parse(fields: Any) -> Spec:
     )
     booked = {"cpu_booked_millicores": 0, "memory_booked_bytes": 0}
     return Spec(
-        card=card,
+        meta=meta,
         command=_command(fields.get("command")),
         env=_environment(fields.get("env")),
         cpu_millicores=_number(fields, "cpu_millicores", 0, AMOUNT_MAX),

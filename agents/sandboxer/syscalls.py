@@ -3,7 +3,7 @@ from __future__ import annotations
 from typing import Final
 
 MACHINES: Final = ("x86_64", "aarch64")
-NEWEST: Final = 462
+NEWEST_SYSCALL: Final = 462
 """Higher numbers are newer than this list. They return ENOSYS, so that libc falls back to older calls."""
 
 _ALLOWED: Final = """
@@ -55,25 +55,25 @@ mq_timedreceive 243 183, mq_notify 244 184, mq_getsetattr 245 185, io_setup 206 
 """
 """Entries are ``name x86_64 aarch64``, with ``-`` if the architecture lacks the call."""
 
-CHECKED: Final = {
+ARGUMENT_CHECKED: Final = {
     "clone": (56, 220),
     "socket": (41, 198),
     "ioctl": (16, 29),
 }
-ABSENT: Final = {
+UNIMPLEMENTED: Final = {
     "clone3": (435, 435),  # seccomp cannot inspect its flags; libc falls back to clone
     "io_uring_setup": (425, 425),
 }
 """Calls that return ENOSYS, so that programs use an alternative."""
 
 
-def allowed(machine: str) -> dict[str, int]:
+def allowed_syscalls(machine: str) -> dict[str, int]:
     """Return {name: number} of the unconditionally allowed calls. Raises KeyError for an unknown architecture."""
-    column = 1 + {name: place for place, name in enumerate(MACHINES)}[machine]
+    column = 1 + {name: index for index, name in enumerate(MACHINES)}[machine]
     rows = (entry.split() for entry in _ALLOWED.replace("\n", " ").split(","))
     return {row[0]: int(row[column]) for row in rows if row[column] != "-"}
 
 
-def numbers(table: dict[str, tuple[int, int]], machine: str) -> dict[str, int]:
+def syscall_numbers(table: dict[str, tuple[int, int]], machine: str) -> dict[str, int]:
     """Return {name: number} of the calls in `table` for one architecture."""
     return {name: row[MACHINES.index(machine)] for name, row in table.items()}

@@ -17,62 +17,64 @@ import re
 from typing import Final
 
 OFF: Final = "off"
-RANGE: Final = "1879048192:268304384"
+DEFAULT_RANGE: Final = "1879048192:268304384"
 """0x7000_0000 to 0x7FFD_FFFF: above the ranges of shadow (up to 600,100,000) and systemd (up to 0x6FFF_FFFF)."""
-BLOCK: Final = 8192
+BLOCK_SIZE: Final = 8192
 """UIDs per node. This exceeds the number of live and retained attempts that a node can have."""
-CLAIMS: Final = "/run/skerry/users"
-HIGHEST: Final = 0xFFFF_FFFE
+CLAIMS_DIRECTORY: Final = "/run/skerry/users"
+UID_MAX: Final = 0xFFFF_FFFE
 _RANGE: Final = re.compile(r"(\d{1,10}):(\d{1,10})\Z")
 _OWNER_BYTES_MAX: Final = 8192
 _TRIES_MAX: Final = 8
 
 
-class NoUsers(OSError):
+class UidsUnavailable(OSError):
     """No UID is available for workloads."""
 
 
 def parse_range(text: str) -> range:
     """Parse ``FIRST:COUNT`` and shrink it to whole, aligned blocks. Raises UidsUnavailable."""
-    match = _RANGE.match(text or RANGE)
+    match = _RANGE.match(text or DEFAULT_RANGE)
     if match is None:
-        raise NoUsers(f"{text!r} is not a UID range; use FIRST:COUNT, such as {RANGE}")
+        raise UidsUnavailable(f"{text!r} is not a UID range; use FIRST:COUNT, such as {DEFAULT_RANGE}")
     first, count = int(match[1]), int(match[2])
-    blocks = range(-(-first // BLOCK), (first + count) // BLOCK)
-    if not blocks or blocks.start == 0 or first + count - 1 > HIGHEST:
-        raise NoUsers(f"{text} must contain an aligned block of {BLOCK} UIDs between {BLOCK} and {HIGHEST}")
-    return range(blocks.start * BLOCK, blocks.stop * BLOCK)
+    blocks = range(-(-first // BLOCK_SIZE), (first + count) // BLOCK_SIZE)
+    if not blocks or blocks.start == 0 or first + count - 1 > UID_MAX:
+        raise UidsUnavailable(
+            f"{text} must contain an aligned block of {BLOCK_SIZE} UIDs between {BLOCK_SIZE} and {UID_MAX}"
+        )
+    return range(blocks.start * BLOCK_SIZE, blocks.stop * BLOCK_SIZE)
 
 
-class Users:
+class UidAllocator:
     """Allocate UIDs round-robin from one node's block. `lock` is the file descriptor of the block's claim."""
 
     def __init__(self, first: int, lock: int, claim: str) -> None:
         self.first = first
         self.lock = lock
         self._claim = claim
-        self._taken: dict[str, int] = {}
-        self._next = int.from_bytes(os.urandom(2)) % BLOCK
+        self._allocated: dict[str, int] = {}
+        self._next = int.from_bytes(os.urandom(2)) % BLOCK_SIZE
         """Starts at a random offset, so that a new workload is unlikely to own files that an old one left in /tmp."""
 
-    def take(self, name: str) -> int:
+    def allocate(self, name: str) -> int:
         """Allocate a UID to attempt `name`. Raises UidsUnavailable."""
-        used = set(self._taken.values())
-        for step in range(BLOCK):
-            user = self.first + (self._next + step) % BLOCK
-            if user not in used:
-                self._next = (user - self.first + 1) % BLOCK
-                self._taken[name] = user
-                return user
-        raise NoUsers(f"all {BLOCK} workload UIDs of this node are in use")
+        used = set(self._allocated.values())
+        for step in range(BLOCK_SIZE):
+            uid = self.first + (self._next + step) % BLOCK_SIZE
+            if uid not in used:
+                self._next = (uid - self.first + 1) % BLOCK_SIZE
+                self._allocated[name] = uid
+                return uid
+        raise UidsUnavailable(f"all {BLOCK_SIZE} workload UIDs of this node are in use")
 
-    def adopt(self, name: str, user: int) -> None:
+    def adopt(self, name: str, uid: int) -> None:
         """Record the UID that an earlier sandboxer allocated to attempt `name`."""
-        self._taken[name] = user
+        self._allocated[name] = uid
 
     def free(self, name: str) -> None:
         """Free the UID of attempt `name`, if it has one."""
-        self._taken.pop(name, None)
+        self._allocated.pop(name, None)
 
     def close(self) -> None:
         """Release the block, unless a workload still holds its lock."""
@@ -84,17 +86,19 @@ class Users:
         os.close(self.lock)
 
 
-def claim(numbers: range, owner: str, directory: str = CLAIMS) -> Users:
+def claim(uid_range: range, owner: str, directory: str = CLAIMS_DIRECTORY) -> UidAllocator:
     """Claim the block that `owner` already holds, or else a random free one. Raises OSError."""
-    blocks = range(numbers.start // BLOCK, numbers.stop // BLOCK)
+    blocks = range(uid_range.start // BLOCK_SIZE, uid_range.stop // BLOCK_SIZE)
     start = int.from_bytes(os.urandom(4)) % len(blocks)
-    anywhere = (blocks[(start + step) % len(blocks)] for step in range(len(blocks)))
-    for block in (*_owned(directory, owner, blocks), *anywhere):
+    candidates = (blocks[(start + step) % len(blocks)] for step in range(len(blocks)))
+    for block in (*_owned(directory, owner, blocks), *candidates):
         path = os.path.join(directory, str(block))
         lock = _lock(path, owner)
         if lock >= 0:
-            return Users(block * BLOCK, lock, path)
-    raise NoUsers(f"other nodes on this machine have claimed all UIDs from {numbers.start} to {numbers.stop - 1}")
+            return UidAllocator(block * BLOCK_SIZE, lock, path)
+    raise UidsUnavailable(
+        f"other nodes on this machine have claimed all UIDs from {uid_range.start} to {uid_range.stop - 1}"
+    )
 
 
 def _owned(directory: str, owner: str, blocks: range) -> list[int]:

@@ -14,7 +14,7 @@ from typing import Any
 
 import structlog
 
-from chaos.breaks.zoo import ALL, Break
+from chaos.breaks.zoo import ALL, Mutation
 from chaos.errors import BreakUnknown
 from cluster.trace import PROCESS_META
 
@@ -24,10 +24,10 @@ LIVE_ROLES = ("replica", "agent")
 log = structlog.get_logger(__name__)
 
 
-BREAKS: dict[str, Break] = {each.name: each for each in ALL}
+MUTATIONS: dict[str, Mutation] = {each.name: each for each in ALL}
 
 
-def find_breaks(names: Iterable[str]) -> list[Break]:
+def find_mutations(names: Iterable[str]) -> list[Mutation]:
     """Look up mutations by name.
 
     Raises:
@@ -35,53 +35,53 @@ def find_breaks(names: Iterable[str]) -> list[Break]:
     """
     found = []
     for name in dict.fromkeys(names):
-        if name not in BREAKS:
-            near = "".join(f"did you mean {each}? " for each in difflib.get_close_matches(name, BREAKS, n=1))
-            raise BreakUnknown(f"there is no mutation {name!r}", hint=f"{near}`skerry sim breaks` lists them")
-        found.append(BREAKS[name])
+        if name not in MUTATIONS:
+            suggestion = "".join(f"did you mean {each}? " for each in difflib.get_close_matches(name, MUTATIONS, n=1))
+            raise BreakUnknown(f"there is no mutation {name!r}", hint=f"{suggestion}`skerry sim breaks` lists them")
+        found.append(MUTATIONS[name])
     return found
 
 
-def place_of(each: Break) -> tuple[Any, str]:
+def resolve_target(mutation: Mutation) -> tuple[Any, str]:
     """Return the (module or class, attribute name) that a mutation replaces."""
-    owner: Any = importlib.import_module(each.module)
-    *classes, name = each.function.split(".")
+    owner: Any = importlib.import_module(mutation.module)
+    *classes, name = mutation.function.split(".")
     for inner in classes:
         owner = getattr(owner, inner)
-    assert callable(getattr(owner, name, None)), f"{each.module} has no function {each.function}"
+    assert callable(getattr(owner, name, None)), f"{mutation.module} has no function {mutation.function}"
     return owner, name
 
 
-def break_process(names: Iterable[str], role: str) -> list[Break]:
+def mutate_process(names: Iterable[str], role: str) -> list[Mutation]:
     """Apply mutations to this process permanently, and record them in its log and trace metadata.
 
     Raises:
         BreakUnknown: A mutation is unknown or belongs to another role.
     """
-    wanted = find_breaks(names)
-    for each in wanted:
+    mutations = find_mutations(names)
+    for each in mutations:
         if each.role != role:
             raise BreakUnknown(f"the mutation {each.name} applies to {each.role}s, not to {role}s")
-        owner, name = place_of(each)
+        owner, name = resolve_target(each)
         setattr(owner, name, each.replacement)
         log.warning("DELIBERATELY BROKEN", broken=each.name, replaces=f"{each.module}.{each.function}", why=each.lesson)
-    if wanted:
-        PROCESS_META["breaks"] = [each.name for each in wanted]
-    return wanted
+    if mutations:
+        PROCESS_META["breaks"] = [each.name for each in mutations]
+    return mutations
 
 
 @contextmanager
-def in_force(names: Iterable[str]) -> Iterator[None]:
+def apply_mutations(names: Iterable[str]) -> Iterator[None]:
     """Apply mutations of any role for the duration of the block. Used by the simulator and tests.
 
     Raises:
         BreakUnknown: A name is unknown.
     """
-    wanted = find_breaks(names)
+    mutations = find_mutations(names)
     replaced = []
     try:
-        for each in wanted:
-            owner, name = place_of(each)
+        for each in mutations:
+            owner, name = resolve_target(each)
             replaced.append((owner, name, getattr(owner, name)))
             setattr(owner, name, each.replacement)
         yield

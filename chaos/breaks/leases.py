@@ -8,15 +8,15 @@ from agents.agent import Agent
 from agents.sandboxer.fence import Lease
 from agents.sandboxer.spec import STOP
 from raft.protocols import Clock
-from scheduler.lease_keeper import LeaseKeeper
-from scheduler.leases import LeaseTable, Registered, _Entry
-from scheduler.renewals import RenewCall, RenewReply
+from scheduler.lease_keeper import NodeLeaseManager
+from scheduler.leases import LeaseTable, LeaseHolder, _Entry
+from scheduler.renewals import RenewRequest, RenewResponse
 from scheduler.session import HeartbeatConfirmed
 
 FAR_NS = 3_000 * 1_000_000_000
 """Just below one hour, the furthest deadline that the sandboxer accepts."""
 
-_confirmed = Agent.confirmed
+_confirmed = Agent.on_heartbeat_confirmed
 
 
 def far_deadline_ns(sent_ns: int, lease_ns: int) -> int:
@@ -29,22 +29,22 @@ def confirmed_now(self: Agent, message: HeartbeatConfirmed, sent_ns: int) -> Non
     _confirmed(self, message, self.now_ns())
 
 
-def found_without_grace(self: LeaseTable, known: Registered) -> None:
+def track_without_grace(self: LeaseTable, holder: LeaseHolder) -> None:
     """`no-grace-after-election`: a new leader gives nodes no grace period to reconnect."""
-    self._entries[known.node] = _Entry(known, self._elected_ns, 0, self._elected_ns)
+    self._entries[holder.node] = _Entry(holder, self._elected_ns, 0, self._elected_ns)
 
 
-async def renew_without_round(self: LeaseKeeper, call: RenewCall) -> RenewReply:
+async def renew_without_round(self: NodeLeaseManager, request: RenewRequest) -> RenewResponse:
     """`renewal-without-quorum-round`: renew leases without confirming leadership with a quorum."""
-    table = self._reigning()
+    table = self._active_table()
     now_ns = self._now_ns()
-    noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in call.renewals]
-    grants = tuple(self._grant(table, r, was) for r, was in zip(call.renewals, noted, strict=True))
-    self._tell_confirmed(call, grants, now_ns)
-    return RenewReply(self._state.index, grants)
+    noted = [table.receive(r.node, r.incarnation, r.number, now_ns) for r in request.renewals]
+    grants = tuple(self._grant(table, r, was) for r, was in zip(request.renewals, noted, strict=True))
+    self._trace_confirmed(request, grants, now_ns)
+    return RenewResponse(self._state.index, grants)
 
 
-def may_run_without_looking(lease: Lease, on_disconnect: str, registration: int, now_ns: int) -> bool:
+def may_run_past_deadline(lease: Lease, on_disconnect: str, registration: int, now_ns: int) -> bool:
     """`late-start-past-deadline`: check a start against the registration but not the lease deadline."""
     return on_disconnect != STOP or registration == lease.registration
 
@@ -59,11 +59,11 @@ class _WallClock:
         return time.time_ns() - self._ahead_ns
 
 
-_walls: dict[int, tuple[Clock, _WallClock]] = {}
+_wall_clocks: dict[int, tuple[Clock, _WallClock]] = {}
 
 
 def wall_ns(clock: Clock) -> int:
     """`lease-on-wall-clock`: measure renewals and deadlines on the wall clock."""
-    if id(clock) not in _walls:
-        _walls[id(clock)] = (clock, _WallClock(clock))
-    return _walls[id(clock)][1].now_ns()
+    if id(clock) not in _wall_clocks:
+        _wall_clocks[id(clock)] = (clock, _WallClock(clock))
+    return _wall_clocks[id(clock)][1].now_ns()

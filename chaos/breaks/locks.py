@@ -4,19 +4,19 @@ from scheduler.commands import ReleaseLock
 from scheduler.state.clients import SessionTable
 from scheduler.state.locks import LockTable
 from scheduler.state.results import LockResult
-from scheduler.state.state import State
+from scheduler.state.state import FSM
 
-_advance = State.advance
+_advance = FSM.advance
 
 
-def advance_and_forget(self: State, index: int, term: int) -> None:
+def advance_and_forget(self: FSM, index: int, term: int) -> None:
     """`lost-sessions`: forget the cached responses of client sessions when the leader changes."""
     if term > self.term:
-        self.books.clients.answers = SessionTable().answers
+        self.store.clients.responses = SessionTable().responses
     _advance(self, index, term)
 
 
-def release_for_anybody(locks: LockTable, index: int, session: str, command: ReleaseLock) -> LockResult:
+def release_without_owner_check(locks: LockTable, index: int, session: str, command: ReleaseLock) -> LockResult:
     """`release-by-non-holder`: let any session release a lock."""
     row = locks.get(command.lock)
     if row is None:

@@ -5,27 +5,27 @@ from typing import Any
 
 from agents.sandboxer.adoption import Verdict
 from agents.sandboxer.attempt import Attempt, exit_fields
-from agents.sandboxer.core import Core
+from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.events import Effect
 from agents.sandboxer.linux import ProcessStat
 from agents.sandboxer.terms import STOPPED
 from scheduler.session import Desired, StopOrder
 
 _exit_fields = exit_fields
-_order_stop = Core._order_stop
+_order_stop = SandboxCore._order_stop
 
 
-def stops_of(wanted: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[str, int], StopOrder]:
+def stop_unlisted(desired: Desired, live: tuple[tuple[str, int], ...]) -> dict[tuple[str, int], StopOrder]:
     """`stop-unlisted-allocations`: stop every running attempt that the desired state does not list."""
-    stops = {(order.allocation, order.epoch): order for order in wanted.stops}
-    named = {(item.allocation, item.epoch) for item in wanted.assignments}
+    stops = {(order.allocation, order.epoch): order for order in desired.stops}
+    listed = {(item.allocation, item.epoch) for item in desired.assignments}
     for key in live:
-        if key not in named:
-            stops.setdefault(key, StopOrder(key[0], key[1], wanted.index))
+        if key not in listed:
+            stops.setdefault(key, StopOrder(key[0], key[1], desired.index))
     return stops
 
 
-def judged_by_number(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
+def identify_by_pid(stat: ProcessStat | None, ticks: int, in_group: Callable[[], bool]) -> Verdict:
     """`pid-reuse`: identify a process by its PID alone."""
     return Verdict.GONE if stat is None else Verdict.OURS
 
@@ -38,6 +38,8 @@ def exit_as_success(attempt: Attempt) -> dict[str, Any]:
     return fields
 
 
-def order_stop_at_once(self: Core, attempt: Attempt, grace_ms: int, now_ns: int, why: str = STOPPED) -> list[Effect]:
+def stop_without_grace(
+    self: SandboxCore, attempt: Attempt, grace_ms: int, now_ns: int, reason: str = STOPPED
+) -> list[Effect]:
     """`kill-without-grace`: kill workloads without a grace period."""
-    return _order_stop(self, attempt, 0, now_ns, why)
+    return _order_stop(self, attempt, 0, now_ns, reason)

@@ -18,18 +18,18 @@ _describe = Core.describe_snapshot
 _on_append = on_append
 
 
-def advance_commit(self: Replication) -> None:
+def commit_any_term(self: Replication) -> None:
     """`commit-earlier-term-by-count`: commit entries of earlier terms by counting replicas (Figure 8)."""
     state = self._state
     held = {progress.store: progress.match for progress in state.progress.values()}
-    held[state.config.store_id] = state.durability.index
+    held[state.config.store_id] = state.unstable.index
     index = jointly_agreed(state.halves, held)
     if index > state.commit_index:
         commit(state, index)
-        self.commit_deadline_ns = min(self.commit_deadline_ns, state.now_ns + state.config.beat_ns // 4)
+        self.commit_deadline_ns = min(self.commit_deadline_ns, state.now_ns + state.config.heartbeat_interval_ns // 4)
 
 
-def send(self: State, to: str, message: Message, *, after_persist: bool = False) -> None:
+def send_before_sync(self: State, to: str, message: Message, *, after_persist: bool = False) -> None:
     """`ack-before-sync`: send messages without waiting for the disk."""
     _send(self, to, message, after_persist=after_persist)
     self.effects[-1] = Send(to, message, after_persist=False)
@@ -43,7 +43,7 @@ def on_append_committing_all(state: State, sender: str, message: Append) -> None
         commit(state, index)
 
 
-def taken_for_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
+def assume_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
     """`corruption-cut-as-torn`: treat any corruption as a torn last write and truncate the log there."""
 
 
@@ -57,8 +57,8 @@ def describe_without_voters(self: Core, index: int) -> SnapshotHeader:
     header = _describe(self, index)
     configuration = self.configuration
     assert configuration is not None, "a replica that applied entries has a configuration"
-    nobody = Configuration(configuration.cluster_id, configuration.generation, {"n0": "0" * 32})
-    return replace(header, configuration=encode_configuration(nobody))
+    placeholder = Configuration(configuration.cluster_id, configuration.generation, {"n0": "0" * 32})
+    return replace(header, configuration=encode_configuration(placeholder))
 
 
 def incoming_half(configuration: Configuration) -> Halves:

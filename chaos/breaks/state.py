@@ -10,56 +10,56 @@ from msgspec.structs import replace
 from cluster.ring import Ring, position
 from scheduler.commands import AllocationStatus, Command, Placement
 from scheduler.state.allocations import IS_STOPPABLE, AttemptTable
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.columns import Int64s
 from scheduler.state.evicting import _eviction_deadlines
 from scheduler.state.jobs import JobRecord
 from scheduler.state.planning import check_job
-from scheduler.state.preempting import Fault
+from scheduler.state.preempting import Rejection
 from scheduler.state.results import JobResult, Result
-from scheduler.state.state import State
+from scheduler.state.state import FSM
 
-_apply = State._apply
-_order_stop_rows = Books.order_stop_rows
-_note_started = Books.note_started
-_follow = Books._follow
+_apply = FSM._apply
+_order_stop_rows = StateStore.order_stop_rows
+_note_started = StateStore.note_started
+_follow = StateStore._inherit_from
 
 
 def node_fault_unchecked(
-    books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
-) -> Fault | None:
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None = 0
+) -> Rejection | None:
     """`plan-not-rechecked`: commit a placement without rechecking the node's capacity."""
-    known = placement.node in books.nodes.slot_of
-    taken = known and any(books.nodes.slot_of[placement.node] in books.nodes.port_holders.get(p, ()) for p in job.ports)
+    known = placement.node in store.nodes.slot_of
+    taken = known and any(store.nodes.slot_of[placement.node] in store.nodes.port_holders.get(p, ()) for p in job.ports)
     return None if known and not taken else ("no-such-node", "the node is not registered")
 
 
 def spare_unchecked(
-    books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
 ) -> Placement | None:
     """`spare-not-rechecked`: use the first fallback node without rechecking its capacity."""
-    if check_job(books, job, ordinal, placement) is not None:
+    if check_job(store, job, ordinal, placement) is not None:
         return None
     others = [replace(placement, node=node, node_generation=known, spares=()) for node, known in placement.spares]
-    return next((other for other in others if node_fault_unchecked(books, job, ordinal, other) is None), None)
+    return next((other for other in others if node_fault_unchecked(store, job, ordinal, other) is None), None)
 
 
-def quota_unchecked(books: Books, job: JobRecord) -> Fault | None:
+def quota_unchecked(store: StateStore, job: JobRecord) -> Rejection | None:
     """`quota-not-rechecked`: commit a placement without rechecking the quota."""
     return None
 
 
-def gang_unchecked(books: Books, job: JobRecord, members: object, fault: object) -> Fault | None:
+def gang_unchecked(store: StateStore, job: JobRecord, members: object, check: object) -> Rejection | None:
     """`gang-not-rechecked`: commit a gang without rechecking that all its members fit."""
     return None
 
 
-def stopping_members_ignored(self: Books, job: JobRecord) -> bool:
+def stopping_members_ignored(self: StateStore, job: JobRecord) -> bool:
     """`gang-restarts-piecemeal`: pending gang members are placed while other members are still stopping."""
     return False
 
 
-def follow_without_stop(self: Books, job: JobRecord, before: int, row: int, index: int) -> None:
+def follow_without_stop(self: StateStore, job: JobRecord, before: int, row: int, index: int) -> None:
     """`surplus-keeps-running`: placing a replacement records no stop for the copy on the lost node."""
     stop_index = self.attempts.stop_index[before]
     _follow(self, job, before, row, index)
@@ -67,17 +67,17 @@ def follow_without_stop(self: Books, job: JobRecord, before: int, row: int, inde
         self.attempts.stop_index[before] = stop_index
 
 
-def budget_fault_unchecked(books: Books, *placements: Placement) -> Fault | None:
+def budget_fault_unchecked(store: StateStore, *placements: Placement) -> Rejection | None:
     """`budget-not-rechecked`: commit a preemption without rechecking the disruption budget."""
     return None
 
 
-def owner_fault_unchecked(books: Books, placement: Placement, ring_epoch: int) -> Fault | None:
+def owner_fault_unchecked(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
     """`stale-owner-accepted`: accept a plan for a node whose shard has moved to another replica."""
     return None
 
 
-def capacity_freed_at_once(self: Books, rows: Int64s, index: int) -> None:
+def capacity_freed_at_once(self: StateStore, rows: Int64s, index: int) -> None:
     """`capacity-freed-at-stop`: free capacity when a stop is ordered, while the workload still runs."""
     leaving = rows[IS_STOPPABLE[self.attempts.states(rows)]] if len(rows) else rows
     _order_stop_rows(self, rows, index)
@@ -88,22 +88,22 @@ def capacity_freed_at_once(self: Books, rows: Int64s, index: int) -> None:
         attempts.extended.discard(row)
 
 
-def always_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
+def accept_any_status(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
     """`status-out-of-order`: accept every status report, even a stale one."""
     return True
 
 
-def apply_twice(self: State, index: int, command: Command) -> Result:
+def apply_twice(self: FSM, index: int, command: Command) -> Result:
     """`apply-twice`: every entry takes effect twice."""
     first = _apply(self, index, command)
     second = _apply(self, index, command)
     return replace(second, changes=(*first.changes, *second.changes))
 
 
-_counted: WeakKeyDictionary[Books, int] = WeakKeyDictionary()
+_counted: WeakKeyDictionary[StateStore, int] = WeakKeyDictionary()
 
 
-def note_every_other_start(self: Books, row: int, time_ms: int) -> None:
+def note_every_other_start(self: StateStore, row: int, time_ms: int) -> None:
     """`nondeterministic-apply`: depend on a counter that is not in snapshots, so restored replicas diverge."""
     number = _counted[self] = _counted.get(self, 0) + 1
     _note_started(self, row, time_ms if number % 2 else time_ms + 1)
@@ -114,12 +114,12 @@ def owner_by_remainder(self: Ring, key: str) -> str | None:
     return self.owners[position(key) % len(self.owners)] if self.owners else None
 
 
-def ends_from_the_start(books: Books, slot: int) -> Iterator[tuple[int, int]]:
+def toleration_from_placement(store: StateStore, slot: int) -> Iterator[tuple[int, int]]:
     """`toleration-from-placement`: count a toleration from the placement, not from when the taint was added."""
-    for row, _ in _eviction_deadlines(books, slot):
-        yield row, books.attempts.placed_ms[row] + 1000 * books.job_of(row).spec.stays_s
+    for row, _ in _eviction_deadlines(store, slot):
+        yield row, store.attempts.placed_ms[row] + 1000 * store.job_of(row).spec.shortest_toleration_s
 
 
-def any_version(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
+def skip_version_check(job: JobRecord | None, name: str, expected: int, index: int) -> JobResult | None:
     """`no-version-check`: apply a conditional update without checking the expected version."""
     return None

@@ -10,7 +10,7 @@ from msgspec import Struct
 from chaos.breaks import elections, leases, locks, nodes, replication, rollouts, state
 
 
-class Break(Struct, frozen=True):
+class Mutation(Struct, frozen=True):
     """One deliberate bug.
 
     Attributes:
@@ -32,238 +32,238 @@ class Break(Struct, frozen=True):
 _REPLICA, _AGENT, _SANDBOXER = "replica", "agent", "sandboxer"
 
 ALL = (
-    Break(
+    Mutation(
         "double-vote",
         "a voter that votes twice in one term can help elect two leaders",
-        _REPLICA, "raft.election", "Elections.answer_vote", elections.answer_vote, "election-safety",
+        _REPLICA, "raft.election", "Elections.on_vote_request", elections.vote_twice, "election-safety",
     ),
-    Break(
+    Mutation(
         "vote-by-log-length",
         "a partitioned leader may have the longest log and still lack entries that were committed since",
         _REPLICA, "raft.election", "Elections._is_up_to_date", elections.is_at_least_as_long, "votes-up-to-date",
     ),
-    Break(
+    Mutation(
         "vote-not-persisted",
         "a vote lost in a crash can be cast again for another candidate in the same term",
-        _REPLICA, "raft.store.log_store", "LogStore._append_frame", elections.append_frame, "vote-durability",
+        _REPLICA, "raft.store.log_store", "LogStore._append_frame", elections.append_frame_without_vote, "vote-durability",
     ),
-    Break(
+    Mutation(
         "no-pre-vote",
         "a replica that returns with a higher term deposes a healthy leader",
-        _REPLICA, "raft.election", "Elections.timeout", elections.timeout, "no-healthy-leader-deposed",
+        _REPLICA, "raft.election", "Elections.timeout", elections.campaign_without_pre_vote, "no-healthy-leader-deposed",
     ),
-    Break(
+    Mutation(
         "no-check-quorum",
         "a partitioned leader keeps its clients waiting for commits that cannot happen",
-        _REPLICA, "raft.replication", "Replication.check_office", elections.check_office, "cut-off-leader-steps-down",
+        _REPLICA, "raft.replication", "Replication.check_quorum", elections.ignore_lost_quorum, "cut-off-leader-steps-down",
     ),
-    Break(
+    Mutation(
         "transfer-to-lagging-member",
         "a transfer target that lacks entries cannot win, but deposes the leader by trying",
-        _REPLICA, "raft.transfer", "Transfer._tell", elections.tell_who_lacks_most, "transfer-target-caught-up",
+        _REPLICA, "raft.transfer", "LeadershipTransfer._send_timeout_now", elections.transfer_to_lagging, "transfer-target-caught-up",
     ),
-    Break(
+    Mutation(
         "sticky-during-transfer",
         "leader stickiness must not block the successor that the leader itself chose",
-        _REPLICA, "raft.election", "Elections._sticks", elections.sticks_to_the_end, "transfer-overrides-stickiness",
+        _REPLICA, "raft.election", "Elections._is_sticky", elections.always_sticky, "transfer-overrides-stickiness",
     ),
-    Break(
+    Mutation(
         "stale-lease-read",
         "if a new leader commits before the old leader's lease expires, the old leader serves stale reads",
-        _REPLICA, "raft.leases", "Leases.take_office", elections.take_office_at_once, "leader-lease-wait",
+        _REPLICA, "raft.leases", "LeaderLease.on_elected", elections.skip_lease_wait, "leader-lease-wait",
     ),
-    Break(
+    Mutation(
         "lease-read-after-transfer",
         "after releasing its lease a leader must stop serving lease reads, because its successor commits at once",
-        _REPLICA, "raft.leases", "Leases.lasts", elections.lasts_after_handing_over, "no-stale-read",
+        _REPLICA, "raft.leases", "LeaderLease.is_valid", elections.lease_valid_after_transfer, "no-stale-read",
     ),
-    Break(
+    Mutation(
         "corruption-cut-as-torn",
         "a corrupt frame was once complete; truncating the log there loses votes and acknowledged entries",
-        _REPLICA, "raft.store.recovery", "_refuse_unless_torn", replication.taken_for_torn, "commit-durability",
+        _REPLICA, "raft.store.recovery", "_raise_unless_torn", replication.assume_torn, "commit-durability",
     ),
-    Break(
+    Mutation(
         "wiped-replica-votes",
         "a wiped disk has lost its votes and acknowledged entries, so it must not return under its old store id",
-        _REPLICA, "raft.store.log_store", "new_identity", elections.identity_of_the_node, "vote-durability",
+        _REPLICA, "raft.store.log_store", "new_identity", elections.identity_from_node_id, "vote-durability",
     ),
-    Break(
+    Mutation(
         "commit-earlier-term-by-count",
         "an entry of an earlier term on a majority can still be overwritten by a later leader (Figure 8)",
-        _REPLICA, "raft.replication", "Replication.advance_commit", replication.advance_commit, "commits-own-term",
+        _REPLICA, "raft.replication", "Replication.advance_commit", replication.commit_any_term, "commits-own-term",
     ),
-    Break(
+    Mutation(
         "commit-beyond-match",
         "the leader's commit index does not cover entries that its Append did not verify",
         _REPLICA, "raft.core", "on_append", replication.on_append_committing_all, "log-matching",
     ),
-    Break(
+    Mutation(
         "wrong-joint-quorum",
         "majorities of the old and the new voters may not overlap, so a membership change needs both",
         _REPLICA, "raft.state", "halves", replication.incoming_half, "commit-by-quorum",
     ),
-    Break(
+    Mutation(
         "ack-before-sync",
         "an entry acknowledged before it is on disk counts towards a commit, and can be lost in a power cut",
-        _REPLICA, "raft.state", "State.send", replication.send, "commit-by-quorum",
+        _REPLICA, "raft.state", "State.send", replication.send_before_sync, "commit-by-quorum",
     ),
-    Break(
+    Mutation(
         "truncate-committed",
         "an entry may be committed without a replica knowing; only a conflict with the leader may remove it",
-        _REPLICA, "raft.election", "Elections.lead", elections.lead_from_the_known, "leader-completeness",
+        _REPLICA, "raft.election", "Elections.become_leader", elections.truncate_on_election, "leader-completeness",
     ),
-    Break(
+    Mutation(
         "lost-conflict-hint",
         "without the conflict hint the leader needs one round trip per entry, so a lagging follower catches up slowly",
-        _REPLICA, "raft.follower", "_conflict", replication.conflict_without_hint, "bounded-catch-up",
+        _REPLICA, "raft.follower", "_conflict_reply", replication.conflict_without_hint, "bounded-catch-up",
     ),
-    Break(
+    Mutation(
         "snapshot-without-configuration",
         "configuration entries are compacted away, so the snapshot must record the voters",
         _REPLICA, "raft.core", "Core.describe_snapshot", replication.describe_without_voters, "configuration-agreement",
     ),
-    Break(
+    Mutation(
         "apply-twice",
         "commands are not idempotent, so each entry must be applied exactly once",
-        _REPLICA, "scheduler.state.state", "State._apply", state.apply_twice, "applied-once",
+        _REPLICA, "scheduler.state.state", "FSM._apply", state.apply_twice, "applied-once",
     ),
-    Break(
+    Mutation(
         "nondeterministic-apply",
         "if applying depends on anything outside the replicated state, the same log gives different states",
-        _REPLICA, "scheduler.state.books", "Books.note_started", state.note_every_other_start, "equal-digests",
+        _REPLICA, "scheduler.state.books", "StateStore.note_started", state.note_every_other_start, "equal-digests",
     ),
-    Break(
+    Mutation(
         "plan-not-rechecked",
         "plans are made on stale state; only the check at commit stops nodes from being over-allocated",
         _REPLICA, "scheduler.state.planning", "check_node", state.node_fault_unchecked, "capacity",
     ),
-    Break(
+    Mutation(
         "spare-not-rechecked",
         "a fallback node was chosen on the same stale state as the first choice, and may be full too",
         _REPLICA, "scheduler.state.planning", "find_fallback", state.spare_unchecked, "capacity",
     ),
-    Break(
+    Mutation(
         "quota-not-rechecked",
         "two replicas can both plan to use the rest of a quota, so it must be rechecked at commit",
         _REPLICA, "scheduler.state.planning", "check_quota", state.quota_unchecked, "quota",
     ),
-    Break(
+    Mutation(
         "gang-not-rechecked",
         "a partly placed gang blocks other gangs; only the check at commit shows whether all members still fit",
         _REPLICA, "scheduler.state.planning", "check_gang", state.gang_unchecked, "gang-atomicity",
     ),
-    Break(
+    Mutation(
         "gang-restarts-piecemeal",
         "members of a requeued gang exit one by one; placing the first ones early makes the gang partial again",
-        _REPLICA, "scheduler.state.books", "Books.has_stopping_member", state.stopping_members_ignored,
+        _REPLICA, "scheduler.state.books", "StateStore.has_stopping_member", state.stopping_members_ignored,
         "gang-atomicity",
     ),
-    Break(
+    Mutation(
         "budget-not-rechecked",
         "two plans that each preempt one allocation of a job can together exceed its disruption budget",
         _REPLICA, "scheduler.state.preempting", "check_budgets", state.budget_fault_unchecked, "disruption-budget",
     ),
-    Break(
+    Mutation(
         "readiness-by-wall-clock",
         "running allocations must count despite clock skew, or a rollout replaces them all at once",
         _REPLICA, "scheduler.state.rolling", "next_step", rollouts.next_step_by_the_clock, "rollout-limits",
     ),
-    Break(
+    Mutation(
         "rollback-to-previous",
         "after two bad releases in a row, the previous revision is broken too",
         _REPLICA, "scheduler.state.rolling", "rollback_target", rollouts.previous_revision, "rollout-limits",
     ),
-    Break(
+    Mutation(
         "toleration-from-placement",
         "a toleration counts from when the taint was added; else long-running allocations are evicted at once",
-        _REPLICA, "scheduler.state.evicting", "_eviction_deadlines", state.ends_from_the_start, "toleration-seconds",
+        _REPLICA, "scheduler.state.evicting", "_eviction_deadlines", state.toleration_from_placement, "toleration-seconds",
     ),
-    Break(
+    Mutation(
         "no-version-check",
         "without a version check, two clients doing read-modify-write overwrite each other's changes",
-        _REPLICA, "scheduler.state.submission", "_version_conflict", state.any_version, "linearizable",
+        _REPLICA, "scheduler.state.submission", "_version_conflict", state.skip_version_check, "linearizable",
     ),
-    Break(
+    Mutation(
         "stale-owner-accepted",
         "a replica that no longer owns a node's shard must not place allocations on it",
         _REPLICA, "scheduler.state.planning", "_check_shard_owner", state.owner_fault_unchecked, "no-stale-owner",
     ),
-    Break(
+    Mutation(
         "capacity-freed-at-stop",
         "a stopping workload uses its resources until its node reports that it exited",
-        _REPLICA, "scheduler.state.books", "Books.order_stop_rows", state.capacity_freed_at_once, "capacity",
+        _REPLICA, "scheduler.state.books", "StateStore.order_stop_rows", state.capacity_freed_at_once, "capacity",
     ),
-    Break(
+    Mutation(
         "surplus-keeps-running",
         "a replaced workload still runs on its lost node; without a stop record both copies run after a reconnect",
-        _REPLICA, "scheduler.state.books", "Books._follow", state.follow_without_stop, "surplus-copy-stops",
+        _REPLICA, "scheduler.state.books", "StateStore._inherit_from", state.follow_without_stop, "surplus-copy-stops",
     ),
-    Break(
+    Mutation(
         "status-out-of-order",
         "status reports can be duplicated and reordered; an old one must not undo a newer one",
-        _REPLICA, "scheduler.state.reporting", "is_news", state.always_news, "status-in-order",
+        _REPLICA, "scheduler.state.reporting", "is_news", state.accept_any_status, "status-in-order",
     ),
-    Break(
+    Mutation(
         "modulo-sharding",
         "with consistent hashing, adding or removing an owner moves only that owner's keys",
         _REPLICA, "cluster.ring", "Ring.owner", state.owner_by_remainder, "minimal-shard-movement",
     ),
-    Break(
+    Mutation(
         "no-grace-after-election",
         "a new leader has seen no renewals yet, so nodes need time to reconnect before they are declared lost",
-        _REPLICA, "scheduler.leases", "LeaseTable.found", leases.found_without_grace, "no-early-node-loss",
+        _REPLICA, "scheduler.leases", "LeaseTable.inherit", leases.track_without_grace, "no-early-node-loss",
     ),
-    Break(
+    Mutation(
         "renewal-without-quorum-round",
         "a deposed leader that renews leases on its own keeps nodes running that its successor declared lost",
-        _REPLICA, "scheduler.lease_keeper", "LeaseKeeper.renew", leases.renew_without_round, "lease-by-quorum",
+        _REPLICA, "scheduler.lease_keeper", "NodeLeaseManager.renew", leases.renew_without_round, "lease-by-quorum",
     ),
-    Break(
+    Mutation(
         "lost-sessions",
         "if a new leader forgets cached responses, a retried request is executed twice",
-        _REPLICA, "scheduler.state.state", "State.advance", locks.advance_and_forget, "session-request-once",
+        _REPLICA, "scheduler.state.state", "FSM.advance", locks.advance_and_forget, "session-request-once",
     ),
-    Break(
+    Mutation(
         "release-by-non-holder",
         "a client that releases a lock after losing it would free the next holder's lock",
-        _REPLICA, "scheduler.state.locks", "release", locks.release_for_anybody, "locks-linearizable",
+        _REPLICA, "scheduler.state.locks", "release", locks.release_without_owner_check, "locks-linearizable",
     ),
-    Break(
+    Mutation(
         "no-fencing",
         "the sandboxer's deadline never comes, so a workload runs on after its lease",
         _AGENT, "agents.lease", "deadline_ns", leases.far_deadline_ns, "at-most-one-process",
     ),
-    Break(
+    Mutation(
         "deadline-from-receipt",
         "a confirmation can be delayed, but the leader counts the lease from when it received the renewal",
-        _AGENT, "agents.agent", "Agent.confirmed", leases.confirmed_now, "lease-starts-at-send",
+        _AGENT, "agents.agent", "Agent.on_heartbeat_confirmed", leases.confirmed_now, "lease-starts-at-send",
     ),
-    Break(
+    Mutation(
         "lease-on-wall-clock",
         "operators and NTP can step the wall clock, which would move the lease deadline",
         _AGENT, "agents.lease", "now_ns", leases.wall_ns, "lease-starts-at-send",
     ),
-    Break(
+    Mutation(
         "stop-unlisted-allocations",
         "an allocation missing from the desired state must keep running until it is explicitly stopped",
-        _AGENT, "agents.reconcile", "stops_of", nodes.stops_of, "no-unrequested-stop",
+        _AGENT, "agents.reconcile", "stops_of", nodes.stop_unlisted, "no-unrequested-stop",
     ),
-    Break(
+    Mutation(
         "late-start-past-deadline",
         "a start that was approved during the lease must not happen after the lease expires",
-        _SANDBOXER, "agents.sandboxer.fence", "may_run", leases.may_run_without_looking, "fencing",
+        _SANDBOXER, "agents.sandboxer.fence", "may_run", leases.may_run_past_deadline, "fencing",
     ),
-    Break(
+    Mutation(
         "pid-reuse",
         "after a process exits, its PID can be reused by an unrelated process",
-        _SANDBOXER, "agents.sandboxer.adoption", "judged", nodes.judged_by_number, "no-stray-signals",
+        _SANDBOXER, "agents.sandboxer.adoption", "classify_process", nodes.identify_by_pid, "no-stray-signals",
     ),
-    Break(
+    Mutation(
         "kill-without-grace",
         "a workload needs its grace period to shut down cleanly",
-        _SANDBOXER, "agents.sandboxer.core", "Core._order_stop", nodes.order_stop_at_once, "termination-grace-period",
+        _SANDBOXER, "agents.sandboxer.core", "SandboxCore._order_stop", nodes.stop_without_grace, "termination-grace-period",
     ),
-    Break(
+    Mutation(
         "invented-exit-status",
         "if an unobserved exit is reported as a success, the job is never retried",
         _SANDBOXER, "agents.sandboxer.attempt", "exit_fields", nodes.exit_as_success, "exit-status-accurate",

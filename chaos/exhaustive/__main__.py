@@ -7,19 +7,19 @@ import sys
 
 import msgspec
 
-from chaos.exhaustive.scopes import MILLION, SCOPES
-from chaos.exhaustive.search import explored
+from chaos.exhaustive.scopes import DEFAULT_SCOPE, SCOPES
+from chaos.exhaustive.search import explore_scopes
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Explore the named scopes in turn, and return 1 if an invariant is violated."""
     parser = argparse.ArgumentParser("python -m chaos.exhaustive", description=__doc__)
-    parser.add_argument("scopes", nargs="*", metavar="SCOPE", help=", ".join(SCOPES), default=[MILLION])
+    parser.add_argument("scopes", nargs="*", metavar="SCOPE", help=", ".join(SCOPES), default=[DEFAULT_SCOPE])
     parser.add_argument("--states", type=int, default=5_000_000, help="stop exploring a scope after this many states")
     options = parser.parse_args(arguments)
     if unknown := [name for name in options.scopes if name not in SCOPES]:
         parser.error(f"there is no scope {unknown[0]!r}; there are {', '.join(SCOPES)}")
-    found = explored(options.scopes, options.states)
+    found = explore_scopes(options.scopes, options.states)
     sys.stdout.write(msgspec.json.format(msgspec.json.encode(found)).decode() + "\n")
     return 1 if found.violated else 0
 

@@ -3,9 +3,9 @@ from __future__ import annotations
 from msgspec import Struct
 
 from chaos.exhaustive.invariants import View, view_of
-from chaos.exhaustive.member import Member, Violated
+from chaos.exhaustive.member import Member, InvariantViolation
 from chaos.exhaustive.scopes import Scope
-from chaos.exhaustive.timeless import BEFORE, NEXT, Frozen, mirrored
+from chaos.exhaustive.timeless import PREVIOUS, NEXT, Fingerprint, mirrored
 from raft.effects import Role
 from raft.messages import COMMAND, Message
 from raft.state import NEVER_NS
@@ -13,7 +13,7 @@ from raft.state import NEVER_NS
 Event = tuple[str, int, int]
 """A local event: (name, ring distance of the peer, message number). Unused fields are 0."""
 
-_WHO = {1: NEXT, 2: BEFORE}
+_PEER_AT_DISTANCE = {1: NEXT, 2: PREVIOUS}
 
 
 class Outcome(Struct, frozen=True):
@@ -21,12 +21,12 @@ class Outcome(Struct, frozen=True):
 
     state: int
     to_next: tuple[int, ...]
-    to_before: tuple[int, ...]
+    to_previous: tuple[int, ...]
     facts: tuple[str, ...]
-    violated: Violated | None = None
+    violated: InvariantViolation | None = None
 
 
-class Catalogue:
+class MemberStates:
     """Number the distinct member states and memoize their transitions.
 
     A million cluster states contain only a few thousand member states, and a lookup is a hundred times faster than
@@ -35,9 +35,9 @@ class Catalogue:
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
-        self._numbers: dict[Frozen, int] = {}
+        self._numbers: dict[Fingerprint, int] = {}
         self._members: list[Member | None] = []
-        self._twins: list[int] = []
+        self._mirrors: list[int] = []
         self._events: list[tuple[Event, ...] | None] = []
         self._outcomes: dict[tuple[int, Event], Outcome | None] = {}
         self._message_numbers: dict[Message, int] = {}
@@ -57,32 +57,32 @@ class Catalogue:
         image = mirrored(frozen)
         number = self._new(frozen, member, view_of(member))
         if image == frozen:
-            self._twins.append(number)
+            self._mirrors.append(number)
         else:
-            self._twins.append(number + 1)
+            self._mirrors.append(number + 1)
             self._new(image, None, self.views[number])
-            self._twins.append(number)
+            self._mirrors.append(number)
         return number
 
-    def _new(self, frozen: Frozen, member: Member | None, view: View) -> int:
+    def _new(self, frozen: Fingerprint, member: Member | None, view: View) -> int:
         number = self._numbers[frozen] = len(self._members)
         self._members.append(member)
         self._events.append(None)
         self.views.append(view)
         return number
 
-    def twin(self, number: int) -> int:
+    def mirror_of(self, number: int) -> int:
         """Return the number of the state's mirror image."""
-        return self._twins[number]
+        return self._mirrors[number]
 
     def events(self, number: int) -> tuple[Event, ...]:
         """Return the events that can happen in this state without receiving a message."""
         known = self._events[number]
         if known is None:
-            member = self._members[number] or self._members[self._twins[number]]
+            member = self._members[number] or self._members[self._mirrors[number]]
             assert member is not None, "one of two images has a core"
-            found: list[Event] = [(name, 0, 0) for name in _possible(member, self._scope)]
-            if self._scope.hands_over and member.core.role is Role.LEADER and not member.core._transfer.closes_log:
+            found: list[Event] = [(name, 0, 0) for name in _enabled_events(member, self._scope)]
+            if self._scope.hands_over and member.core.role is Role.LEADER and not member.core._transfer.in_progress:
                 found += [("hand over", 1, 0), ("hand over", 2, 0)]
             known = self._events[number] = tuple(found)
         return known
@@ -94,47 +94,47 @@ class Catalogue:
             return self._outcomes[key]
         if self._members[number] is None:
             name, sender, message = event
-            found = self._mirrored(self.outcome(self._twins[number], (name, sender and 3 - sender, message)))
+            found = self._mirrored(self.outcome(self._mirrors[number], (name, sender and 3 - sender, message)))
         else:
-            found = self._work_out(number, event)
+            found = self._compute(number, event)
         self._outcomes[key] = found
         return found
 
     def _mirrored(self, outcome: Outcome | None) -> Outcome | None:
         if outcome is None:
             return None
-        state = self._twins[outcome.state] if outcome.violated is None else outcome.state
-        return Outcome(state, outcome.to_before, outcome.to_next, outcome.facts, outcome.violated)
+        state = self._mirrors[outcome.state] if outcome.violated is None else outcome.state
+        return Outcome(state, outcome.to_previous, outcome.to_next, outcome.facts, outcome.violated)
 
-    def _work_out(self, number: int, event: Event) -> Outcome | None:
+    def _compute(self, number: int, event: Event) -> Outcome | None:
         self.steps += 1
-        held = self._members[number]
-        assert held is not None, "a mirror image has no core"
-        member = held.copy()
+        original = self._members[number]
+        assert original is not None, "a mirror image has no core"
+        member = original.copy()
         violated = None
         try:
-            self._happen(member, event)
-        except Violated as error:
+            self._apply_event(member, event)
+        except InvariantViolation as error:
             violated = error
         if member.core.term > self._scope.terms_max:
             return None
         state = number if violated else self.add(member)
-        to_next = tuple([self.number(message) for to, message in member.sent if to == NEXT])
-        to_before = tuple([self.number(message) for to, message in member.sent if to == BEFORE])
-        return Outcome(state, to_next, to_before, tuple(member.facts), violated)
+        to_next = tuple([self.message_number(message) for to, message in member.sent if to == NEXT])
+        to_previous = tuple([self.message_number(message) for to, message in member.sent if to == PREVIOUS])
+        return Outcome(state, to_next, to_previous, tuple(member.facts), violated)
 
-    def _happen(self, member: Member, event: Event) -> None:
+    def _apply_event(self, member: Member, event: Event) -> None:
         name, sender, message = event
         if name == "receive":
-            member.receive(_WHO[sender], self.messages[message])
+            member.receive(_PEER_AT_DISTANCE[sender], self.messages[message])
         elif name == "hand over":
-            member.hand_over(_WHO[sender])
+            member.transfer_leadership(_PEER_AT_DISTANCE[sender])
         elif name == "crash after a write":
             member.crash(written=True)
         else:
             getattr(member, name)()
 
-    def number(self, message: Message) -> int:
+    def message_number(self, message: Message) -> int:
         """Return the number of a message, registering it if it is new."""
         known = self._message_numbers.get(message)
         if known is None:
@@ -143,7 +143,7 @@ class Catalogue:
         return known
 
 
-def _possible(member: Member, scope: Scope) -> list[str]:
+def _enabled_events(member: Member, scope: Scope) -> list[str]:
     core = member.core
     found = []
     if member.writes:
@@ -152,7 +152,7 @@ def _possible(member: Member, scope: Scope) -> list[str]:
     if core.role is not Role.LEADER:
         if core.term < scope.terms_max:
             found.append("timeout")
-            if scope.silence and core._state.hears_leader():
+            if scope.silence and core._state.leader_is_active():
                 found.append("silence")
         return found
     found += ["resign", "beat"]

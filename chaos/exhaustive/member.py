@@ -17,11 +17,11 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.exhaustive.timeless import NAMES, SELF, STORES, T_NS, Frozen, LongestDice, clone, freeze, rest
+from chaos.exhaustive.timeless import NAMES, SELF, STORES, T_NS, Fingerprint, LongestRng, clone, freeze, normalize
 from raft.core import Core, CoreConfig, Recovered
 from raft.effects import Committed, Effect, Persist, Role, RoleChanged, Send
 from raft.errors import ProtocolViolation
-from raft.events import Event, HandOver, Persisted, Proposal, Proposed, Received, Tick
+from raft.events import Event, TransferLeadership, Persisted, Proposal, Proposed, Received, Tick
 from raft.log import Log
 from raft.messages import (
     CONFIGURATION,
@@ -46,10 +46,10 @@ CONFIG = CoreConfig(
 )
 """One entry per message, so that each replication step is a separate event."""
 
-FIRST = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("c" * 32, 1, STORES)))
+FIRST_ENTRY = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("c" * 32, 1, STORES)))
 
 
-class Violated(Exception):
+class InvariantViolation(Exception):
     """An invariant does not hold."""
 
     def __init__(self, invariant: str, text: str) -> None:
@@ -58,7 +58,7 @@ class Violated(Exception):
         self.text = text
 
 
-class Remembered(Struct, frozen=True):
+class History(Struct, frozen=True):
     """A member's externally visible history, which survives crashes.
 
     Attributes:
@@ -71,9 +71,9 @@ class Remembered(Struct, frozen=True):
 
     term: int = 1
     voted: tuple[int, str] = (0, "")
-    led: tuple[int, ...] = ()
+    elected_terms: tuple[int, ...] = ()
     committed: tuple[int, ...] = ()
-    counted: tuple[tuple[int, int, int], ...] = ()
+    leader_commits: tuple[tuple[int, int, int], ...] = ()
 
 
 ELECTED = "a leader was elected"
@@ -91,28 +91,28 @@ class Member:
 
     def __init__(self) -> None:
         self.hard_state = HardState(1, None)
-        self.disk: tuple[Entry, ...] = (FIRST,)
+        self.disk: tuple[Entry, ...] = (FIRST_ENTRY,)
         self.writes: list[Persist] = []
         self.held: list[tuple[int, str, Message]] = []
-        self.remembered = Remembered()
+        self.history = History()
         self.core = self._recovered()
         self.sent: list[tuple[str, Message]] = []
         self.facts: list[str] = []
 
     def copy(self) -> Member:
         """Return an independent copy."""
-        twin = Member.__new__(Member)
-        twin.hard_state, twin.disk, twin.remembered = self.hard_state, self.disk, self.remembered
-        twin.writes, twin.held = self.writes[:], self.held[:]
-        twin.core = clone(self.core)
-        twin.sent, twin.facts = [], []
-        return twin
+        duplicate = Member.__new__(Member)
+        duplicate.hard_state, duplicate.disk, duplicate.history = self.hard_state, self.disk, self.history
+        duplicate.writes, duplicate.held = self.writes[:], self.held[:]
+        duplicate.core = clone(self.core)
+        duplicate.sent, duplicate.facts = [], []
+        return duplicate
 
-    def frozen(self) -> Frozen:
+    def frozen(self) -> Fingerprint:
         """Return a fingerprint of everything that affects future behaviour or the invariants."""
         writes = [(write.write, write.hard_state, write.entries) for write in self.writes]
-        remembered = self.remembered
-        seen = (remembered.term, remembered.voted, remembered.led, remembered.committed, remembered.counted)
+        history = self.history
+        seen = (history.term, history.voted, history.elected_terms, history.committed, history.leader_commits)
         return freeze((self.core, self.hard_state, self.disk, writes, self.held, seen))
 
     # -- events --------------------------------------------------------------------------------
@@ -145,9 +145,9 @@ class Member:
         """Propose a command."""
         self._step(Proposed(0, (Proposal(1, b"x"),)))
 
-    def hand_over(self, to: str) -> None:
+    def transfer_leadership(self, to: str) -> None:
         """Request a leadership transfer to `to`."""
-        self._step(HandOver(0, 1, to))
+        self._step(TransferLeadership(0, 1, to))
 
     def persist(self) -> None:
         """Complete the oldest write in flight and notify the core."""
@@ -168,12 +168,14 @@ class Member:
             self.facts.append(LOST)
         self.writes, self.held = [], []
         self.core = self._recovered()
-        if self.core.term < self.remembered.term:
-            raise Violated("term-persistence", f"it sent term {self.remembered.term} but restarted in {self.core.term}")
+        if self.core.term < self.history.term:
+            raise InvariantViolation(
+                "term-persistence", f"it sent term {self.history.term} but restarted in {self.core.term}"
+            )
 
     def _recovered(self) -> Core:
-        core = Core(CONFIG, Recovered(self.hard_state, self.disk), LongestDice(), 0)
-        rest(core, CONFIG)
+        core = Core(CONFIG, Recovered(self.hard_state, self.disk), LongestRng(), 0)
+        normalize(core, CONFIG)
         return core
 
     def _write(self) -> Persist:
@@ -193,12 +195,12 @@ class Member:
         try:
             effects = core.step(event)
         except ProtocolViolation as error:
-            raise Violated("no-peer-is-wrong", str(error)) from error
+            raise InvariantViolation("no-peer-is-wrong", str(error)) from error
         except AssertionError as error:
-            raise Violated("assertion", str(error)) from error
+            raise InvariantViolation("assertion", str(error)) from error
         for effect in effects:
-            self._carry_out(effect, before, led)
-        rest(core, CONFIG)
+            self._execute(effect, before, led)
+        normalize(core, CONFIG)
         self._renumber()
 
     def _renumber(self) -> None:
@@ -207,7 +209,7 @@ class Member:
             self.writes = [replace(write, write=write.write - done) for write in self.writes]
             self.held = [(number - done, to, message) for number, to, message in self.held]
 
-    def _carry_out(self, effect: Effect, before: int, led: int) -> None:
+    def _execute(self, effect: Effect, before: int, led: int) -> None:
         match effect:
             case Persist():
                 if effect.entries and effect.entries[0].index <= before:
@@ -228,23 +230,25 @@ class Member:
     def _role_changed(self, role: Role, term: int, led: int) -> None:
         if role is Role.LEADER:
             self.facts.append(ELECTED)
-            self.remembered = replace(self.remembered, led=(*self.remembered.led, term))
+            self.history = replace(self.history, elected_terms=(*self.history.elected_terms, term))
         elif led:
             self.facts.append(DEPOSED)
 
-    def _committed(self, rise: Committed) -> None:
-        core, known = self.core, self.remembered
+    def _committed(self, effect: Committed) -> None:
+        core, known = self.core, self.history
         self.facts.append(COMMITTED)
-        told = tuple([core.log.hash_at(index) for index in range(1, rise.last + 1)])
-        length = min(len(told), len(known.committed))
-        if told[:length] != known.committed[:length]:
-            raise Violated("state-machine-safety", f"the committed entries up to {rise.last} have changed")
+        hashes = tuple([core.log.hash_at(index) for index in range(1, effect.last + 1)])
+        length = min(len(hashes), len(known.committed))
+        if hashes[:length] != known.committed[:length]:
+            raise InvariantViolation("state-machine-safety", f"the committed entries up to {effect.last} have changed")
         if core.role is Role.LEADER:
-            if core.log.term_at(rise.last) != core.term:
-                raise Violated("commit-own-term", f"entry {rise.last} was committed by counting, and is of an old term")
-            counted = tuple([each for each in known.counted if each[0] != core.term])
-            known = replace(known, counted=(*counted, (core.term, rise.last, told[-1])))
-        self.remembered = replace(known, committed=max(told, known.committed, key=len))
+            if core.log.term_at(effect.last) != core.term:
+                raise InvariantViolation(
+                    "commit-own-term", f"entry {effect.last} was committed by counting, and is of an old term"
+                )
+            counted = tuple([each for each in known.leader_commits if each[0] != core.term])
+            known = replace(known, leader_commits=(*counted, (core.term, effect.last, hashes[-1])))
+        self.history = replace(known, committed=max(hashes, known.committed, key=len))
 
     # -- durability checks --
 
@@ -255,36 +259,36 @@ class Member:
             case VoteRequest(pre=True) | VoteReply(pre=True):
                 return
             case VoteRequest(term=term):
-                self._promise(term, SELF)
+                self._check_vote(term, SELF)
             case VoteReply(term=term, granted=True):
-                self._promise(term, to)
+                self._check_vote(term, to)
             case AppendReply(accepted=True):
-                self._acknowledge(message)
+                self._check_ack(message)
             case _:
                 pass
         term = getattr(message, "term", 0)
         if term > self.hard_state.term:
-            raise Violated("term-persistence", f"it sends term {term} but has {self.hard_state.term} on disk")
-        if term > self.remembered.term:
-            self.remembered = replace(self.remembered, term=term)
+            raise InvariantViolation("term-persistence", f"it sends term {term} but has {self.hard_state.term} on disk")
+        if term > self.history.term:
+            self.history = replace(self.history, term=term)
         if isinstance(message, AppendReply) and not message.accepted:
             self.facts.append(REFUSED)
 
-    def _promise(self, term: int, candidate: str) -> None:
-        before, voted = self.remembered.voted
+    def _check_vote(self, term: int, candidate: str) -> None:
+        before, voted = self.history.voted
         if before == term and voted != candidate:
-            raise Violated("vote-once", f"it votes for two candidates in term {term}")
+            raise InvariantViolation("vote-once", f"it votes for two candidates in term {term}")
         if self.hard_state != HardState(term, candidate) and self.hard_state.term <= term:
-            raise Violated("vote-persistence", f"its vote in term {term} is sent before it is on disk")
+            raise InvariantViolation("vote-persistence", f"its vote in term {term} is sent before it is on disk")
         if term > before:
-            self.remembered = replace(self.remembered, voted=(term, candidate))
+            self.history = replace(self.history, voted=(term, candidate))
 
-    def _acknowledge(self, reply: AppendReply) -> None:
+    def _check_ack(self, reply: AppendReply) -> None:
         """Check that acknowledged entries are on disk. Contents are compared only for replies of the current term."""
         match, log, disk = reply.match_index, self.core.log, self.disk
         current = reply.term == self.core.term and 0 < match <= log.last_index
         if match > len(disk) or (current and disk[match - 1] != log.entry(match)):
-            raise Violated("acknowledged-durably", f"it acknowledges {match} before it is on disk")
+            raise InvariantViolation("acknowledged-durably", f"it acknowledges {match} before it is on disk")
 
 
 def durable_hashes(member: Member) -> tuple[int, ...]:

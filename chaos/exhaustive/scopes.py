@@ -43,7 +43,7 @@ N1_LEADS = (
 )
 """n1 was just elected in term 2. Its no-op is not on disk yet, and n3 has received nothing."""
 
-TWO_LED = (
+FIGURE_8 = (
     *N1_LEADS,
     "persist n1",
     "lose n1->n2 append, term 2, after 1@1, commit 0: 2@2 no-op",
@@ -77,10 +77,10 @@ SCOPES = {
     "succession": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=1, crashes_max=1, link_max=1),
     "succession-two-crashes": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=1, crashes_max=2, link_max=1),
     "hand-over": Scope(begins_with=N1_LEADS, terms_max=3, timeouts_max=0, crashes_max=1, link_max=1, hands_over=True),
-    "figure-8": Scope(begins_with=TWO_LED, terms_max=4, timeouts_max=1, crashes_max=1, link_max=1, silence=False),
+    "figure-8": Scope(begins_with=FIGURE_8, terms_max=4, timeouts_max=1, crashes_max=1, link_max=1, silence=False),
     "open": Scope(terms_max=3, beats_max=7, commands_max=2, crashes_max=2, duplicates_max=1, losses_max=1, link_max=4),
 }
 """The named scopes. All but `open` can be explored completely."""
 
-MILLION = "succession-two-crashes"
+DEFAULT_SCOPE = "succession-two-crashes"
 """The default scope, which has more than a million states."""

@@ -12,10 +12,10 @@ from msgspec import Struct, field
 
 from chaos.exhaustive.catalogue import Outcome
 from chaos.exhaustive.invariants import View, check
-from chaos.exhaustive.member import ELECTED, Violated
+from chaos.exhaustive.member import ELECTED, InvariantViolation
 from chaos.exhaustive.scopes import SCOPES, Scope
-from chaos.exhaustive.table import Move, Ring, Spent, Table
-from chaos.exhaustive.words import told
+from chaos.exhaustive.table import Move, Ring, Spent, StateSpace
+from chaos.exhaustive.words import describe_message
 
 NAMES = ("n1", "n2", "n3")
 REELECTED = "another leader was elected"
@@ -50,7 +50,7 @@ class Report(Struct, kw_only=True):
     path: list[str] = []
 
 
-class Explored(Struct, kw_only=True):
+class Summary(Struct, kw_only=True):
     """The totals of several explorations. `depth` is the maximum."""
 
     states: int
@@ -61,10 +61,10 @@ class Explored(Struct, kw_only=True):
     scopes: list[Report]
 
 
-def explored(names: Sequence[str], states_max: int) -> Explored:
+def explore_scopes(names: Sequence[str], states_max: int) -> Summary:
     """Explore the named scopes in turn."""
     reports = [explore(name, SCOPES[name], states_max) for name in names]
-    return Explored(
+    return Summary(
         states=sum([report.states for report in reports]),
         transitions=sum([report.transitions for report in reports]),
         depth=max([report.depth for report in reports]),
@@ -85,8 +85,8 @@ class Search:
     """A breadth-first search of one scope."""
 
     def __init__(self, name: str, scope: Scope) -> None:
-        self.table = Table(scope)
-        self._start, self._spent = self.table.first
+        self.space = StateSpace(scope)
+        self._start, self._spent = self.space.first
         self._parents: dict[int, int] = {}
         self._checked: set[tuple[View, ...]] = set()
         self.report = Report(scope=name, bounds=scope)
@@ -94,43 +94,43 @@ class Search:
     def begin_with(self, script: tuple[str, ...]) -> None:
         """Advance the initial state by these moves, written as by `describe_move`. They use none of the budgets."""
         for line in script:
-            with self.table.without_bounds():
-                possible = {self.told(move): ring for move, _, ring, _ in self.table.moves(self._start, 0)}
+            with self.space.without_bounds():
+                possible = {self.describe_move(move): ring for move, _, ring, _ in self.space.moves(self._start, 0)}
             if line not in possible:
                 raise ValueError(f"{line!r} is not possible; possible are: {sorted(possible)}")
             self._start = possible[line]
 
     def moves(self) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
         """Yield the moves that are enabled in the initial state."""
-        return self.table.moves(self._start, self._spent)
+        return self.space.moves(self._start, self._spent)
 
     def run(self, states_max: int) -> Report:
         """Explore level by level until no state is left, an invariant fails or `states_max` is reached."""
-        report, began = self.report, time.perf_counter()
-        first = self.table.key(self._start, self._spent)
+        report, started = self.report, time.perf_counter()
+        first = self.space.key(self._start, self._spent)
         self._parents[first] = -1
         frontier = [first]
-        with _without_collector():
+        with _gc_disabled():
             while frontier and report.violated is None and len(self._parents) < states_max:
                 frontier = self._level(frontier)
                 report.depth += 1
         report.states = len(self._parents)
         report.complete = not frontier and report.violated is None
-        report.member_states, report.core_steps = len(self.table.catalogue), self.table.catalogue.steps
-        report.wall_s = round(time.perf_counter() - began, 2)
+        report.member_states, report.core_steps = len(self.space.member_states), self.space.member_states.steps
+        report.wall_s = round(time.perf_counter() - started, 2)
         return report
 
     def _level(self, frontier: list[int]) -> list[int]:
-        table, parents, report = self.table, self._parents, self.report
+        space, parents, report = self.space, self._parents, self.report
         found = []
         for key in frontier:
-            ring, spent = table.state(key)
-            for move, outcome, after, used in table.moves(ring, spent):
+            ring, spent = space.state(key)
+            for move, outcome, after, used in space.moves(ring, spent):
                 report.transitions += 1
                 if outcome.violated is not None:
                     self._violated(outcome.violated, key, move)
                     return []
-                child = table.key(after, used)
+                child = space.key(after, used)
                 if child in parents:
                     continue
                 parents[child] = key
@@ -138,15 +138,15 @@ class Search:
                 self._count(ring, outcome)
                 try:
                     self._check(after)
-                except Violated as error:
+                except InvariantViolation as error:
                     self._violated(error, key, move)
                     return []
         return found
 
     def _check(self, ring: Ring) -> None:
         """Check the invariants, skipping combinations of views that were already checked."""
-        places, views = self.table.places, self.table.catalogue.views
-        seen = (views[places[ring[0]][0]], views[places[ring[1]][0]], views[places[ring[2]][0]])
+        slots, views = self.space.slots, self.space.member_states.views
+        seen = (views[slots[ring[0]][0]], views[slots[ring[1]][0]], views[slots[ring[2]][0]])
         if seen not in self._checked:
             check(seen)
             self._checked.add(seen)
@@ -156,60 +156,60 @@ class Search:
         for name in facts:
             reached[name] += 1
         if ELECTED in facts:
-            places, views = self.table.places, self.table.catalogue.views
-            if any(views[places[place][0]].led for place in ring):
+            slots, views = self.space.slots, self.space.member_states.views
+            if any(views[slots[slot][0]].elected_terms for slot in ring):
                 reached[REELECTED] += 1
 
     # -- counterexamples --
 
-    def _violated(self, error: Violated, key: int, move: Move) -> None:
+    def _violated(self, error: InvariantViolation, key: int, move: Move) -> None:
         self.report.violated, self.report.why = error.invariant, error.text
         keys = [key]
         while (parent := self._parents[keys[-1]]) >= 0:
             keys.append(parent)
         self.report.path = self._path(keys[::-1], error)
 
-    def _path(self, keys: list[int], error: Violated) -> list[str]:
+    def _path(self, keys: list[int], error: InvariantViolation) -> list[str]:
         """Replay a path of canonical states from the initial state, describing each move with real member names."""
-        table = self.table
+        space = self.space
         ring, spent = self._start, self._spent
-        told = []
+        lines = []
         for key in keys[1:]:
-            for move, _, after, used in table.moves(ring, spent):
-                if table.key(after, used) == key:
-                    told.append(self.told(move))
+            for move, _, after, used in space.moves(ring, spent):
+                if space.key(after, used) == key:
+                    lines.append(self.describe_move(move))
                     ring, spent = after, used
                     break
-        for move, outcome, after, _ in table.moves(ring, spent):
-            if self._breaks(outcome, after, error):
-                return [*told, self.told(move)]
+        for move, outcome, after, _ in space.moves(ring, spent):
+            if self._violates(outcome, after, error):
+                return [*lines, self.describe_move(move)]
         raise AssertionError("a violation was found once and not again")
 
-    def _breaks(self, outcome: Outcome, after: Ring, error: Violated) -> bool:
+    def _violates(self, outcome: Outcome, after: Ring, error: InvariantViolation) -> bool:
         if outcome.violated is not None:
             return outcome.violated.invariant == error.invariant
-        places, views = self.table.places, self.table.catalogue.views
+        slots, views = self.space.slots, self.space.member_states.views
         try:
-            check(tuple([views[places[place][0]] for place in after]))
-        except Violated as again:
+            check(tuple([views[slots[slot][0]] for slot in after]))
+        except InvariantViolation as again:
             return again.invariant == error.invariant
         return False
 
-    def told(self, move: Move) -> str:
+    def describe_move(self, move: Move) -> str:
         """Describe a move in one line."""
-        who, fate, (name, far, message) = move
+        member, fate, (name, distance, message) = move
         if name == "hand over":
-            return f"hand over {NAMES[who]} to {NAMES[(who + far) % 3]}"
+            return f"hand over {NAMES[member]} to {NAMES[(member + distance) % 3]}"
         if name != "receive":
-            return f"{name} {NAMES[who]}"
-        content = told(self.table.catalogue.messages[message])
+            return f"{name} {NAMES[member]}"
+        content = describe_message(self.space.member_states.messages[message])
         verb = "lose" if fate == "lost" else "deliver"
-        line = f"{verb} {NAMES[(who + far) % 3]}->{NAMES[who]} {content}"
+        line = f"{verb} {NAMES[(member + distance) % 3]}->{NAMES[member]} {content}"
         return f"{line}, and keep it" if fate == "kept" else line
 
 
 @contextmanager
-def _without_collector() -> Iterator[None]:
+def _gc_disabled() -> Iterator[None]:
     """Disable the garbage collector, which would otherwise spend most of the time scanning live objects."""
     gc.collect()
     gc.disable()

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from chaos.exhaustive.catalogue import Catalogue, Event, Outcome
+from chaos.exhaustive.catalogue import MemberStates, Event, Outcome
 from chaos.exhaustive.member import Member
 from chaos.exhaustive.scopes import Scope
 
-Place = tuple[int, tuple[int, ...], tuple[int, ...]]
+Slot = tuple[int, tuple[int, ...], tuple[int, ...]]
 """A member's state number and its sorted messages in flight to the next and the previous member."""
 
 Ring = tuple[int, int, int]
@@ -35,17 +35,17 @@ _COST = {**_ONE, "crash after a write": _ONE["crash"], "announce": _ONE["beat"]}
 _NOTHING = Outcome(-1, (), (), ())
 
 
-class Table:
+class StateSpace:
     """The cluster states of one scope."""
 
     def __init__(self, scope: Scope) -> None:
         self._bounds = bounds_of(scope)
         self._link_max = scope.link_max
-        self.catalogue = Catalogue(scope)
-        self._numbers: dict[Place, int] = {}
-        self.places: list[Place] = []
+        self.member_states = MemberStates(scope)
+        self._numbers: dict[Slot, int] = {}
+        self.slots: list[Slot] = []
         self._mirrors: list[int] = []
-        first = self.place((self.catalogue.add(Member()), (), ()))
+        first = self.slot_number((self.member_states.add(Member()), (), ()))
         self.first: tuple[Ring, Spent] = ((first, first, first), 0)
 
     @contextmanager
@@ -55,12 +55,12 @@ class Table:
         yield
         self._bounds = bounds
 
-    def place(self, place: Place) -> int:
+    def slot_number(self, slot: Slot) -> int:
         """Return the number of a slot, registering it if it is new."""
-        known = self._numbers.get(place)
+        known = self._numbers.get(slot)
         if known is None:
-            known = self._numbers[place] = len(self.places)
-            self.places.append(place)
+            known = self._numbers[slot] = len(self.slots)
+            self.slots.append(slot)
             self._mirrors.append(-1)
             assert known < 1 << _BITS, "too many slots to encode in a state"
         return known
@@ -69,8 +69,8 @@ class Table:
         """Return the number of the slot with its two neighbours swapped."""
         known = self._mirrors[number]
         if known < 0:
-            state, to_next, to_before = self.places[number]
-            known = self.place((self.catalogue.twin(state), to_before, to_next))
+            state, to_next, to_previous = self.slots[number]
+            known = self.slot_number((self.member_states.mirror_of(state), to_previous, to_next))
             self._mirrors[number], self._mirrors[known] = known, number
         return known
 
@@ -93,51 +93,53 @@ class Table:
 
     def moves(self, ring: Ring, spent: Spent) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
         """Yield every enabled move with its outcome and successor state."""
-        catalogue, places = self.catalogue, self.places
-        for who in range(3):
-            state = places[ring[who]][0]
-            for event in catalogue.events(state):
+        member_states, slots = self.member_states, self.slots
+        for member in range(3):
+            state = slots[ring[member]][0]
+            for event in member_states.events(state):
                 cost = _COST.get(event[0], 0)
-                if cost and not self._affords(spent, cost):
+                if cost and not self._within_budget(spent, cost):
                     continue
-                outcome = catalogue.outcome(state, event)
+                outcome = member_states.outcome(state, event)
                 if outcome is not None:
-                    yield (who, "", event), outcome, self._after(ring, who, outcome), spent + cost
-            for far in (1, 2):
-                yield from self._arrivals(ring, spent, who, far)
+                    yield (member, "", event), outcome, self._after(ring, member, outcome), spent + cost
+            for distance in (1, 2):
+                yield from self._arrivals(ring, spent, member, distance)
 
-    def _arrivals(self, ring: Ring, spent: Spent, who: int, far: int) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
+    def _arrivals(
+        self, ring: Ring, spent: Spent, member: int, distance: int
+    ) -> Iterator[tuple[Move, Outcome, Ring, Spent]]:
         """Yield the moves for messages to `member` from the member `distance` steps further round the ring."""
-        catalogue, places = self.catalogue, self.places
-        sender = (who + far) % 3
-        sent = places[ring[sender]]
-        link = sent[1] if far == 2 else sent[2]
+        member_states, slots = self.member_states, self.slots
+        sender = (member + distance) % 3
+        sent = slots[ring[sender]]
+        link = sent[1] if distance == 2 else sent[2]
         for message in link:
-            event: Event = ("receive", far, message)
-            outcome = catalogue.outcome(places[ring[who]][0], event)
+            event: Event = ("receive", distance, message)
+            outcome = member_states.outcome(slots[ring[member]][0], event)
             if outcome is None:
                 continue
             rest = tuple([each for each in link if each != message])
-            left = self.place((sent[0], rest, sent[2]) if far == 2 else (sent[0], sent[1], rest))
-            without = _with(ring, sender, left)
-            yield (who, "", event), outcome, self._after(without, who, outcome), spent
-            if self._affords(spent, _ONE["kept"]):
-                yield (who, "kept", event), outcome, self._after(ring, who, outcome), spent + _ONE["kept"]
-            if self._affords(spent, _ONE["lost"]):
-                yield (who, "lost", event), _NOTHING, without, spent + _ONE["lost"]
+            left = self.slot_number((sent[0], rest, sent[2]) if distance == 2 else (sent[0], sent[1], rest))
+            without = _replace_slot(ring, sender, left)
+            yield (member, "", event), outcome, self._after(without, member, outcome), spent
+            if self._within_budget(spent, _ONE["kept"]):
+                yield (member, "kept", event), outcome, self._after(ring, member, outcome), spent + _ONE["kept"]
+            if self._within_budget(spent, _ONE["lost"]):
+                yield (member, "lost", event), _NOTHING, without, spent + _ONE["lost"]
 
-    def _affords(self, spent: Spent, cost: int) -> bool:
+    def _within_budget(self, spent: Spent, cost: int) -> bool:
         """Return whether the budget allows one more move of this cost."""
         mask = 7 * cost
         return spent & mask < self._bounds & mask
 
-    def _after(self, ring: Ring, who: int, outcome: Outcome) -> Ring:
-        _, to_next, to_before = self.places[ring[who]]
+    def _after(self, ring: Ring, member: int, outcome: Outcome) -> Ring:
+        _, to_next, to_previous = self.slots[ring[member]]
         if outcome.to_next:
             to_next = self._sent(to_next, outcome.to_next)
-        if outcome.to_before:
-            to_before = self._sent(to_before, outcome.to_before)
-        return _with(ring, who, self.place((outcome.state, to_next, to_before)))
+        if outcome.to_previous:
+            to_previous = self._sent(to_previous, outcome.to_previous)
+        return _replace_slot(ring, member, self.slot_number((outcome.state, to_next, to_previous)))
 
     def _sent(self, link: tuple[int, ...], more: tuple[int, ...]) -> tuple[int, ...]:
         """Return a link's messages after sending `more`. Duplicates and messages beyond the limit are dropped."""
@@ -148,10 +150,10 @@ class Table:
         return tuple(sorted(found))
 
 
-def _with(ring: Ring, who: int, place: int) -> Ring:
-    if who == 0:
-        return (place, ring[1], ring[2])
-    return (ring[0], place, ring[2]) if who == 1 else (ring[0], ring[1], place)
+def _replace_slot(ring: Ring, member: int, slot: int) -> Ring:
+    if member == 0:
+        return (slot, ring[1], ring[2])
+    return (ring[0], slot, ring[2]) if member == 1 else (ring[0], ring[1], slot)
 
 
 def bounds_of(scope: Scope) -> int:

@@ -11,8 +11,8 @@ from raft.effects import Role
 from raft.messages import HardState
 from raft.state import NEVER_NS
 
-SELF, NEXT, BEFORE = "n1", "n2", "n3"
-NAMES = (SELF, NEXT, BEFORE)
+SELF, NEXT, PREVIOUS = "n1", "n2", "n3"
+NAMES = (SELF, NEXT, PREVIOUS)
 STORES = {name: f"{number:032x}" for number, name in enumerate(NAMES, 1)}
 
 T_NS = 160
@@ -21,14 +21,14 @@ T_NS = 160
 _CONSTANT = frozenset({"config", "rng", "halves", "members", "peers", "configurations", "snapshot", "effects"})
 """Fields of `State` that are constant while the membership is fixed, which `normalize` asserts."""
 
-_SWAPPED = {NEXT: BEFORE, BEFORE: NEXT, STORES[NEXT]: STORES[BEFORE], STORES[BEFORE]: STORES[NEXT]}
+_SWAPPED = {NEXT: PREVIOUS, PREVIOUS: NEXT, STORES[NEXT]: STORES[PREVIOUS], STORES[PREVIOUS]: STORES[NEXT]}
 _VALUES = (int, str, bytes, bool, type(None), Struct, Enum, tuple)
 
-Frozen = Any
+Fingerprint = Any
 """Nested tuples and frozen sets of plain values."""
 
 
-class LongestDice:
+class LongestRng:
     """An RNG that always picks the longest election timeout, so that stickiness expires first."""
 
     def below(self, bound: int) -> int:
@@ -61,11 +61,11 @@ def _clone(value: Any, done: dict[int, Any]) -> Any:
     known = done.get(id(value))
     if known is not None:
         return known
-    twin = done[id(value)] = value.__class__.__new__(value.__class__)
+    duplicate = done[id(value)] = value.__class__.__new__(value.__class__)
     for name in _fields(value):
         each = getattr(value, name)
-        setattr(twin, name, each if name in _CONSTANT and name != "effects" else _clone(each, done))
-    return twin
+        setattr(duplicate, name, each if name in _CONSTANT and name != "effects" else _clone(each, done))
+    return duplicate
 
 
 def _fields(value: Any) -> list[str]:
@@ -75,28 +75,28 @@ def _fields(value: Any) -> list[str]:
 # -- time ----------------------------------------------------------------------------------------
 
 
-def rest(core: Core, config: CoreConfig) -> None:
+def normalize(core: Core, config: CoreConfig) -> None:
     """Reset the clock to zero and every timer to its full length, and renumber the writes in flight from 1."""
     state, replication = core._state, core._replication
     assert state.config is config, "every member is configured alike"
     assert state.configurations.index == 1, "membership does not change here"
     assert not replication.sequence, "nobody reads here"
-    leads = state.role is Role.LEADER
-    state.leader_heard_ns = 0 if state.hears_leader() else -NEVER_NS
+    is_leader = state.role is Role.LEADER
+    state.leader_heard_ns = 0 if state.leader_is_active() else -NEVER_NS
     state.now_ns, state.election_deadline_ns = 0, 2 * T_NS
-    announces = leads and replication.commit_deadline_ns != NEVER_NS
-    replication.beat_deadline_ns = T_NS // 4 if leads else NEVER_NS
+    announces = is_leader and replication.commit_deadline_ns != NEVER_NS
+    replication.heartbeat_deadline_ns = T_NS // 4 if is_leader else NEVER_NS
     replication.commit_deadline_ns = T_NS // 16 if announces else NEVER_NS
-    replication._office_deadline_ns = T_NS if leads else NEVER_NS
+    replication._check_quorum_deadline_ns = T_NS if is_leader else NEVER_NS
     replication._cached = None
-    if core._transfer.closes_log:
+    if core._transfer.in_progress:
         core._transfer.deadline_ns = T_NS
     for progress in state.progress.values():
         progress.heard_ns = 0
-    durability = state.durability
-    done = durability._inflight[0].number - 1 if durability._inflight else durability._number
-    durability._number -= done
-    for write in durability._inflight:
+    unstable = state.unstable
+    done = unstable._inflight[0].number - 1 if unstable._inflight else unstable._number
+    unstable._number -= done
+    for write in unstable._inflight:
         write.number -= done
         write.started_ns = 0
 
@@ -104,12 +104,12 @@ def rest(core: Core, config: CoreConfig) -> None:
 # -- fingerprints --------------------------------------------------------------------------------
 
 
-def freeze(value: Any) -> Frozen:
+def freeze(value: Any) -> Fingerprint:
     """Convert everything reachable from `value` into a hashable, comparable form."""
     return _freeze(value, set())
 
 
-def _freeze(value: Any, done: set[int]) -> Frozen:
+def _freeze(value: Any, done: set[int]) -> Fingerprint:
     if isinstance(value, HardState):
         return ("voted", value.term, value.voted_for)
     if isinstance(value, tuple):
@@ -126,7 +126,7 @@ def _freeze(value: Any, done: set[int]) -> Frozen:
     return tuple([_freeze(getattr(value, name), done) for name in _fields(value) if name not in _CONSTANT])
 
 
-def mirrored(frozen: Frozen) -> Frozen:
+def mirrored(frozen: Fingerprint) -> Fingerprint:
     """Return the fingerprint with the two other members swapped."""
     if isinstance(frozen, str):
         return _SWAPPED.get(frozen, frozen)

@@ -8,13 +8,13 @@ from raft.messages import (
     AppendReply,
     DigestReport,
     Entry,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     JoinRequest,
     Message,
-    ReadAnswer,
-    ReadQuestion,
+    ReadIndexResponse,
+    ReadIndexRequest,
     RefetchRequest,
     SnapshotChunk,
     SnapshotReply,
@@ -24,7 +24,7 @@ from raft.messages import (
 )
 
 
-def told(message: Message) -> str:
+def describe_message(message: Message) -> str:
     """Describe a message in one line, for counterexamples and transcripts. Positions are `index@term`."""
     match message:
         case VoteRequest(term=term, last_index=index, last_term=last, pre=pre, transfer=transfer):
@@ -33,9 +33,9 @@ def told(message: Message) -> str:
         case VoteReply(term=term, granted=granted, pre=pre):
             return f"{'pre-vote' if pre else 'vote'} {'granted' if granted else 'rejected'}, term {term}"
         case Append():
-            entries = " ".join([entry_told(entry) for entry in message.entries]) or "no entries"
-            behind = f"after {message.prev_index}@{message.prev_term}"
-            return f"append, term {message.term}, {behind}, commit {message.commit_index}: {entries}"
+            entries = " ".join([describe_entry(entry) for entry in message.entries]) or "no entries"
+            previous = f"after {message.prev_index}@{message.prev_term}"
+            return f"append, term {message.term}, {previous}, commit {message.commit_index}: {entries}"
         case AppendReply(accepted=True):
             return f"accepted, term {message.term}, up to {message.match_index}"
         case AppendReply():
@@ -47,35 +47,35 @@ def told(message: Message) -> str:
         case SnapshotReply(term=term, snapshot=snapshot, offset=offset):
             return f"snapshot {snapshot.index}@{snapshot.term}, term {term}, continue from {offset}"
         case _:
-            return _told_of_membership(message)
+            return _describe_other_message(message)
 
 
-def _told_of_membership(message: Message) -> str:
+def _describe_other_message(message: Message) -> str:
     match message:
-        case FoundingQuestion(store_id=store):
-            return f"bootstrap request, store {short(store)}"
-        case FoundingAnswer(store_id=store, empty=empty):
-            return f"bootstrap response, store {short(store)} is {'empty' if empty else 'not empty'}"
-        case Founding(entry=entry):
-            return f"bootstrap entry: {entry_told(entry)}"
+        case BootstrapRequest(store_id=store):
+            return f"bootstrap request, store {short_store_id(store)}"
+        case BootstrapResponse(store_id=store, empty=empty):
+            return f"bootstrap response, store {short_store_id(store)} is {'empty' if empty else 'not empty'}"
+        case BootstrapEntry(entry=entry):
+            return f"bootstrap entry: {describe_entry(entry)}"
         case JoinRequest(store_id=store):
-            return f"join request, store {short(store)}"
+            return f"join request, store {short_store_id(store)}"
         case Admission(store_id=store):
-            return f"admission of store {short(store)}"
+            return f"admission of store {short_store_id(store)}"
         case TimeoutNow(term=term, released=released):
             return f"timeout now, term {term}{', lease released' if released else ''}"
-        case ReadQuestion(term=term):
+        case ReadIndexRequest(term=term):
             return f"read index request, term {term}"
-        case ReadAnswer(term=term, index=index):
+        case ReadIndexResponse(term=term, index=index):
             return f"read index {index}, term {term}"
-        case DigestReport(index=index, digest=digest, asks=asks):
-            return f"digest at {index} is {digest}{', reply requested' if asks else ''}"
+        case DigestReport(index=index, digest=digest, wants_reply=wants_reply):
+            return f"digest at {index} is {digest}{', reply requested' if wants_reply else ''}"
         case RefetchRequest(term=term, after=after):
             return f"refetch request, snapshot after {after}, term {term}"
     raise AssertionError(f"no description for message: {message}")
 
 
-def entry_told(entry: Entry) -> str:
+def describe_entry(entry: Entry) -> str:
     """Describe an entry as `index@term` and its content."""
     if entry.kind == CONFIGURATION:
         return f"{entry.index}@{entry.term} configuration"
@@ -83,6 +83,6 @@ def entry_told(entry: Entry) -> str:
     return f"{entry.index}@{entry.term} {data}"
 
 
-def short(store: str) -> str:
+def short_store_id(store: str) -> str:
     """Return a store id without its leading zeros."""
     return store.lstrip("0") or "0"

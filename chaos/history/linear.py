@@ -40,11 +40,11 @@ def check(history: Iterable[Operation], model: Model, steps_max: int = STEPS_MAX
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
-    outcomes, left = [], steps_max
+    outcomes, steps_left = [], steps_max
     for operations in by_key.values():
-        outcome = check_key(operations, model, left)
+        outcome = check_key(operations, model, steps_left)
         outcomes.append(outcome)
-        left = max(0, left - outcome.steps)
+        steps_left = max(0, steps_left - outcome.steps)
     return tuple(outcomes)
 
 
@@ -64,19 +64,19 @@ class _Search:
     def __init__(self, operations: Sequence[Operation], model: Model) -> None:
         self._all = operations
         self._model = model
-        self._sure = sorted([o for o in operations if o.definite], key=lambda o: (o.called, o.returned))
-        self._open = sorted([o for o in operations if not o.definite], key=lambda o: o.called)
-        self._rank = [(model.rank(o.input, o.output), o.returned) for o in self._sure]
-        self._reads = [model.only_reads(o.input, o.output) for o in self._sure]
-        self._called = [o.called for o in self._sure]
-        self._returned = [o.returned for o in self._sure]
-        self._opened = [o.called for o in self._open]
+        self._completed = sorted([o for o in operations if o.definite], key=lambda o: (o.called, o.returned))
+        self._indeterminate = sorted([o for o in operations if not o.definite], key=lambda o: o.called)
+        self._rank = [(model.rank(o.input, o.output), o.returned) for o in self._completed]
+        self._reads = [model.is_read_only(o.input, o.output) for o in self._completed]
+        self._called = [o.called for o in self._completed]
+        self._returned = [o.returned for o in self._completed]
+        self._indeterminate_called = [o.called for o in self._indeterminate]
 
     def run(self, steps_max: int) -> Outcome:
         """Search depth first. Try completed operations first, ordered by rank and then by return time."""
-        count, step = len(self._sure), self._model.step
+        count, step = len(self._completed), self._model.step
         seen: set[tuple[int, int, int, Hashable]] = set()
-        base, mask, used, state = 0, 0, 0, self._model.first()
+        base, mask, used, state = 0, 0, 0, self._model.initial_state()
         choices = self._choices(base, mask, used)
         stack: list[tuple[int, int, int, Hashable, list[int]]] = []
         path: list[int] = []
@@ -87,24 +87,24 @@ class _Search:
                 return Outcome(None, self._key, len(self._all), steps)
             if not choices:
                 if not stack:
-                    return self._refused(steps, *stuck, after)
+                    return self._failure(steps, *stuck, after)
                 base, mask, used, state, choices = stack.pop()
                 path.pop()
                 continue
             number = choices[-1]
-            operation = self._sure[number] if number >= 0 else self._open[~number]
+            operation = self._completed[number] if number >= 0 else self._indeterminate[~number]
             steps += 1
             new = self._after(base, mask, used, number)
-            fresh = [each for each in step(state, operation.input, operation.output) if (*new, each) not in seen]
-            if not fresh:
+            unseen = [each for each in step(state, operation.input, operation.output) if (*new, each) not in seen]
+            if not unseen:
                 choices.pop()
                 continue
-            seen.add((*new, fresh[0]))
+            seen.add((*new, unseen[0]))
             if number >= 0 and self._reads[number]:
                 choices.clear()  # a valid read changes nothing, so linearizing it later cannot help
             stack.append((base, mask, used, state, choices))
             path.append(number)
-            (base, mask, used), state = new, fresh[0]
+            (base, mask, used), state = new, unseen[0]
             choices = self._choices(base, mask, used)
             if base + mask.bit_count() > best:
                 best, stuck, after = base + mask.bit_count(), (base, mask), tuple(path[-6:])
@@ -135,16 +135,16 @@ class _Search:
             at += 1
         found = [number for number in found if called[number] <= deadline]
         found.sort(key=self._rank.__getitem__, reverse=True)
-        still_open = []
-        for number, moment in enumerate(self._opened):
+        indeterminate = []
+        for number, moment in enumerate(self._indeterminate_called):
             if moment > deadline:
                 break
             if not used >> number & 1:
-                still_open.append(~number)
-        return still_open + found
+                indeterminate.append(~number)
+        return indeterminate + found
 
-    def _refused(self, steps: int, base: int, mask: int, after: tuple[int, ...]) -> Outcome:
+    def _failure(self, steps: int, base: int, mask: int, after: tuple[int, ...]) -> Outcome:
         waiting = [number for number in self._choices(base, mask, 0) if number >= 0]
-        stuck = tuple(self._sure[number] for number in reversed(waiting))
-        ordered = tuple(self._sure[number] if number >= 0 else self._open[~number] for number in after)
+        stuck = tuple(self._completed[number] for number in reversed(waiting))
+        ordered = tuple(self._completed[number] if number >= 0 else self._indeterminate[~number] for number in after)
         return Outcome(False, self._key, len(self._all), steps, stuck, ordered)

@@ -15,7 +15,7 @@ from chaos.history.operations import UNKNOWN
 class Model(Protocol):
     """A sequential specification."""
 
-    def first(self) -> Hashable:
+    def initial_state(self) -> Hashable:
         """Return the initial state."""
         ...
 
@@ -27,7 +27,7 @@ class Model(Protocol):
         """Return a search hint: lower ranks are tried first. It affects only speed."""
         ...
 
-    def only_reads(self, call: Any, output: Any) -> bool:
+    def is_read_only(self, call: Any, output: Any) -> bool:
         """Return whether this operation leaves every state unchanged."""
         ...
 
@@ -41,7 +41,7 @@ class Register:
     def __init__(self, value: Hashable = None) -> None:
         self._value = value
 
-    def first(self) -> Hashable:
+    def initial_state(self) -> Hashable:
         """Return the initial value."""
         return self._value
 
@@ -63,7 +63,7 @@ class Register:
         """Try operations that depend on the current value before writes."""
         return 1.0 if call[0] == "write" else 0.0
 
-    def only_reads(self, call: Any, output: Any) -> bool:
+    def is_read_only(self, call: Any, output: Any) -> bool:
         """Return True for a read or a failed compare-and-set."""
         return bool(call[0] == "read" or output is False)
 
@@ -75,7 +75,7 @@ class Lock:
     caller held it. State: (holder, its token or None if unknown, highest token issued).
     """
 
-    def first(self) -> Hashable:
+    def initial_state(self) -> Hashable:
         """Return a free lock that has issued no token."""
         return None, None, 0
 
@@ -83,15 +83,15 @@ class Lock:
         """Apply an acquire or a release."""
         holder, token, highest = state
         match call:
-            case ("acquire", asks):
+            case ("acquire", client):
                 if holder is not None:
                     return (state,) if output is UNKNOWN or output is False else ()
                 if output is UNKNOWN:
-                    return ((asks, None, highest),)
+                    return ((client, None, highest),)
                 granted = type(output) is int and output > highest
-                return ((asks, output, output),) if granted else ()
-            case ("release", asks, known):
-                done = holder == asks and token in (None, known)
+                return ((client, output, output),) if granted else ()
+            case ("release", client, known):
+                done = holder == client and token in (None, known)
                 if output is not UNKNOWN and output != done:
                     return ()
                 return ((None, None, max(highest, known if done else 0)),) if done else (state,)
@@ -101,7 +101,7 @@ class Lock:
         """Rank all operations equally."""
         return 0.0
 
-    def only_reads(self, call: Any, output: Any) -> bool:
+    def is_read_only(self, call: Any, output: Any) -> bool:
         """Return True for a rejected operation."""
         return output is False
 
@@ -114,7 +114,7 @@ class Job:
     decrease.
     """
 
-    def first(self) -> Hashable:
+    def initial_state(self) -> Hashable:
         """Return the state of a job that does not exist."""
         return 0, 0
 
@@ -126,17 +126,21 @@ class Job:
             return (state,) if output is UNKNOWN else ()
         if output is UNKNOWN:
             return ((version + 1, index),) if call == "submit" else (state,)
-        told, at = output
+        returned_version, returned_index = output
         if call == "read":
-            at = index if at is None else at
-            return ((version, at),) if told == version and at >= index else ()
-        rises = (version, version + 1) if call == "submit" else (version,)
-        return ((told, at),) if told in rises and at > index else ()
+            returned_index = index if returned_index is None else returned_index
+            return ((version, returned_index),) if returned_version == version and returned_index >= index else ()
+        allowed_versions = (version, version + 1) if call == "submit" else (version,)
+        return (
+            ((returned_version, returned_index),)
+            if returned_version in allowed_versions and returned_index > index
+            else ()
+        )
 
     def rank(self, call: Any, output: Any) -> float:
         """Rank by log index, where the response has one."""
         return float(output[1] or 0)
 
-    def only_reads(self, call: Any, output: Any) -> bool:
+    def is_read_only(self, call: Any, output: Any) -> bool:
         """Return True for a read without an index. Other reads advance the observed index."""
         return output is not UNKNOWN and output[1] is None

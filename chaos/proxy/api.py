@@ -9,8 +9,8 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, Metric
 
-from chaos.proxy.registry import Exists, NotFound, Registry
-from chaos.proxy.relay import Relay
+from chaos.proxy.registry import AlreadyExists, NotFound, Registry
+from chaos.proxy.relay import Proxy
 from chaos.proxy.toxic import STREAMS, BadRequest
 
 VERSION = "2.12.0+skerry"
@@ -41,7 +41,7 @@ def _guard(token: str | None) -> Any:
             return _error(400, str(error))
         except NotFound as error:
             return _error(404, str(error))
-        except Exists as error:
+        except AlreadyExists as error:
             return _error(409, str(error))
         except OSError as error:
             return _error(500, str(error))
@@ -61,8 +61,8 @@ async def _body(request: web.Request) -> Any:
         raise BadRequest("bad request body: not JSON") from None
 
 
-def _changed(relay: Relay, status: int = 200) -> web.Response:
-    return web.json_response(relay.document(), status=status)
+def _proxy_response(proxy: Proxy, status: int = 200) -> web.Response:
+    return web.json_response(proxy.to_json(), status=status)
 
 
 class Api:
@@ -73,26 +73,26 @@ class Api:
 
     async def list_proxies(self, request: web.Request) -> web.Response:
         """GET /proxies."""
-        return web.json_response({name: relay.document() for name, relay in self._registry.relays().items()})
+        return web.json_response({name: proxy.to_json() for name, proxy in self._registry.proxies().items()})
 
     async def create_proxy(self, request: web.Request) -> web.Response:
         """POST /proxies."""
-        return _changed(await self._registry.create(await _body(request)), 201)
+        return _proxy_response(await self._registry.create(await _body(request)), 201)
 
     async def populate(self, request: web.Request) -> web.Response:
         """POST /populate."""
-        relays = await self._registry.populate(await _body(request))
-        return web.json_response({"proxies": [relay.document() for relay in relays]}, status=201)
+        proxies = await self._registry.populate(await _body(request))
+        return web.json_response({"proxies": [proxy.to_json() for proxy in proxies]}, status=201)
 
     async def get_proxy(self, request: web.Request) -> web.Response:
         """GET /proxies/{proxy}."""
-        return _changed(self._registry.get(request.match_info["proxy"]))
+        return _proxy_response(self._registry.get(request.match_info["proxy"]))
 
     async def update_proxy(self, request: web.Request) -> web.Response:
         """POST or PATCH /proxies/{proxy}."""
         name = request.match_info["proxy"]
         self._registry.get(name)
-        return _changed(await self._registry.update(name, await _body(request)))
+        return _proxy_response(await self._registry.update(name, await _body(request)))
 
     async def delete_proxy(self, request: web.Request) -> web.Response:
         """DELETE /proxies/{proxy}."""
@@ -101,25 +101,25 @@ class Api:
 
     async def list_toxics(self, request: web.Request) -> web.Response:
         """GET /proxies/{proxy}/toxics."""
-        relay = self._registry.get(request.match_info["proxy"])
-        return web.json_response([toxic.document() for toxic in relay.toxics.values()])
+        proxy = self._registry.get(request.match_info["proxy"])
+        return web.json_response([toxic.to_json() for toxic in proxy.toxics.values()])
 
     async def create_toxic(self, request: web.Request) -> web.Response:
         """POST /proxies/{proxy}/toxics."""
         name = request.match_info["proxy"]
         self._registry.get(name)
-        return web.json_response(self._registry.add_toxic(name, await _body(request)).document())
+        return web.json_response(self._registry.add_toxic(name, await _body(request)).to_json())
 
     async def get_toxic(self, request: web.Request) -> web.Response:
         """GET /proxies/{proxy}/toxics/{toxic}."""
         found = self._registry.get_toxic(request.match_info["proxy"], request.match_info["toxic"])
-        return web.json_response(found.document())
+        return web.json_response(found.to_json())
 
     async def update_toxic(self, request: web.Request) -> web.Response:
         """POST or PATCH /proxies/{proxy}/toxics/{toxic}."""
         body = await _body(request)
         names = request.match_info
-        return web.json_response(self._registry.update_toxic(names["proxy"], names["toxic"], body).document())
+        return web.json_response(self._registry.update_toxic(names["proxy"], names["toxic"], body).to_json())
 
     async def delete_toxic(self, request: web.Request) -> web.Response:
         """DELETE /proxies/{proxy}/toxics/{toxic}."""
@@ -137,11 +137,11 @@ class Api:
 
     async def counters(self, request: web.Request) -> web.Response:
         """GET /counters."""
-        return web.json_response({name: relay.counters_document() for name, relay in self._registry.relays().items()})
+        return web.json_response({name: proxy.counters_json() for name, proxy in self._registry.proxies().items()})
 
     async def proxy_counters(self, request: web.Request) -> web.Response:
         """GET /proxies/{proxy}/counters."""
-        return web.json_response(self._registry.get(request.match_info["proxy"]).counters_document())
+        return web.json_response(self._registry.get(request.match_info["proxy"]).counters_json())
 
     async def metrics(self, request: web.Request) -> web.Response:
         """GET /metrics."""
@@ -164,10 +164,10 @@ class _Metrics:
             "forwarded": CounterMetricFamily("toxiproxy_proxy_sent_bytes", "Bytes forwarded.", labels=labels),
             "discarded": CounterMetricFamily("skerry_proxy_discarded_bytes", "Bytes discarded.", labels=labels),
         }
-        for name, relay in self._registry.relays().items():
+        for name, proxy in self._registry.proxies().items():
             for stream in STREAMS:
-                for key, value in relay.counters[stream].document().items():
-                    families[key].add_metric([stream, relay.spec.listen, name, relay.spec.upstream], value)
+                for key, value in proxy.counters[stream].to_json().items():
+                    families[key].add_metric([stream, proxy.spec.listen, name, proxy.spec.upstream], value)
         return list(families.values())
 
 

@@ -47,7 +47,7 @@ class Connection:
 
     async def run(self, address: tuple[str, int]) -> None:
         """Dial the upstream and start both pipes. If the dial fails, reset the client."""
-        if self.pipes["upstream"].silent:
+        if self.pipes["upstream"].blackholed:
             self.pipes["upstream"].attach(self._client, None)
             return
         try:
@@ -83,27 +83,27 @@ class Connection:
 
     # -- callbacks from pipes -------------------------------------------------------------
 
-    def source_broke(self, pipe: Pipe) -> None:
+    def on_read_error(self, pipe: Pipe) -> None:
         """Propagate a read error as a reset, unless that direction is blackholed."""
-        if not pipe.silent:
+        if not pipe.blackholed:
             self.reset()
         else:
-            self.ended_in_silence(pipe)
+            self.on_blackholed_eof(pipe)
 
-    def sink_broke(self, pipe: Pipe) -> None:
+    def on_write_error(self, pipe: Pipe) -> None:
         """Propagate a write error as a reset, unless the opposite direction is blackholed."""
         opposite = next(other for other in self.pipes.values() if other is not pipe)
-        if opposite.silent:
-            pipe.sink_is_gone()
+        if opposite.blackholed:
+            pipe.detach_sink()
         else:
             self.reset()
 
-    def ended(self, pipe: Pipe) -> None:
+    def on_eof(self, pipe: Pipe) -> None:
         """Close the connection once both directions have delivered EOF."""
         if all(each.done for each in self.pipes.values()):
             self.close()
 
-    def ended_in_silence(self, pipe: Pipe) -> None:
+    def on_blackholed_eof(self, pipe: Pipe) -> None:
         """Keep the connection open until the blackhole is removed, unless the other side is gone too."""
         if pipe.sink is None or all(each.source_ended for each in self.pipes.values()):
             self.close()
@@ -116,7 +116,7 @@ class Connection:
             return
         self.closed = True
         for stream in STREAMS:
-            self.pipes[stream].shut()
+            self.pipes[stream].stop()
         self._client.close()
         if self._server is not None:
             self._server.close()

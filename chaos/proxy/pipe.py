@@ -8,9 +8,9 @@ from typing import Protocol
 from chaos.proxy.stages import Stage
 
 READ_BYTES = 256 << 10
-HELD_BYTES_MAX = 4 << 20
+BUFFER_HIGH_BYTES = 4 << 20
 """Reading pauses while a pipe buffers more than this."""
-HELD_BYTES_LOW = 1 << 20
+BUFFER_LOW_BYTES = 1 << 20
 
 _scratch = memoryview(bytearray(READ_BYTES))
 
@@ -25,27 +25,27 @@ class Counters:
         self.forwarded = 0
         self.discarded = 0
 
-    def document(self) -> dict[str, int]:
+    def to_json(self) -> dict[str, int]:
         """Return the counters as a JSON object."""
         return {"received": self.received, "forwarded": self.forwarded, "discarded": self.discarded}
 
 
-class Owner(Protocol):
+class PipeOwner(Protocol):
     """The connection that a pipe belongs to."""
 
-    def source_broke(self, pipe: Pipe) -> None:
+    def on_read_error(self, pipe: Pipe) -> None:
         """Handle a read error, such as RST."""
         ...
 
-    def sink_broke(self, pipe: Pipe) -> None:
+    def on_write_error(self, pipe: Pipe) -> None:
         """Handle a write error."""
         ...
 
-    def ended(self, pipe: Pipe) -> None:
+    def on_eof(self, pipe: Pipe) -> None:
         """Handle the delivery of EOF to the sink."""
         ...
 
-    def ended_in_silence(self, pipe: Pipe) -> None:
+    def on_blackholed_eof(self, pipe: Pipe) -> None:
         """Handle EOF from the source while the pipe is blackholed. The sink must not see it."""
         ...
 
@@ -65,13 +65,13 @@ class Pipe:
     already buffered. A byte counts as forwarded once the kernel accepts it for the sink.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, owner: Owner, counters: Counters) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, owner: PipeOwner, counters: Counters) -> None:
         self.loop = loop
         self.owner = owner
         self.counters = counters
         self.source: socket.socket | None = None
         self.sink: socket.socket | None = None
-        self.silent = False
+        self.blackholed = False
         self.done = False
         self._stages: list[Stage] = []
         self._out: deque[memoryview] = deque()
@@ -79,47 +79,47 @@ class Pipe:
         self._reading = False
         self._writing = False
         self.source_ended = False
-        self._end_due = False
+        self._eof_pending = False
         self._close_at_end = False
 
     # -- sockets --------------------------------------------------------------------------
 
     def attach(self, source: socket.socket, sink: socket.socket | None) -> None:
         """Start moving bytes. `sink` may be None only if the pipe is blackholed."""
-        assert sink is not None or self.silent, "bytes with nowhere to go"
+        assert sink is not None or self.blackholed, "bytes with nowhere to go"
         self.source, self.sink = source, sink
         self._resume()
 
-    def shut(self) -> None:
+    def stop(self) -> None:
         """Stop all I/O and drop buffered data, because the connection is closing."""
         self._pause()
         self._stop_writing()
         for stage in self._stages:
             stage.close()
-        self._forget_output()
+        self._discard_output()
         self.source_ended = self.done = True
 
     # -- stages ---------------------------------------------------------------------------
 
-    def add(self, stage: Stage, *, silences: bool) -> None:
+    def add(self, stage: Stage, *, blackhole: bool) -> None:
         """Append a stage. With `blackhole`, also discard everything that is buffered."""
         self._stages.append(stage)
         self._link()
-        if silences:
-            self.silent = True
+        if blackhole:
+            self.blackholed = True
             for each in self._stages:
                 self.counters.discarded += each.drop()
-            self._forget_output()
+            self._discard_output()
             self._stop_writing()
             self._resume()
 
-    def take_out(self, stage: Stage) -> None:
+    def remove(self, stage: Stage) -> None:
         """Remove a stage, flushing the data that it buffered."""
         stage.release()
         if stage in self._stages:
             self._stages.remove(stage)
         self._link()
-        self._after_progress()
+        self._apply_backpressure()
 
     def stages(self) -> list[Stage]:
         """The stages in order."""
@@ -142,22 +142,22 @@ class Pipe:
         except OSError:
             self._pause()
             self.source_ended = True
-            self.owner.source_broke(self)
+            self.owner.on_read_error(self)
             return
         if count == 0:
             self._pause()
             self.source_ended = True
-            if self.silent:
-                self.owner.ended_in_silence(self)
+            if self.blackholed:
+                self.owner.on_blackholed_eof(self)
                 return
             (self._stages[0] if self._stages else self).end()
             return
         self.counters.received += count
-        if self.silent:
+        if self.blackholed:
             self.counters.discarded += count
         elif self._stages:
             self._stages[0].push(bytes(_scratch[:count]))
-            self._after_progress()
+            self._apply_backpressure()
         else:
             self._write(_scratch[:count])
 
@@ -171,14 +171,14 @@ class Pipe:
             self._reading = True
             self.loop.add_reader(self.source, self._readable)
 
-    def _held(self) -> int:
-        return self._out_bytes + sum(stage.held for stage in self._stages)
+    def _buffered_bytes(self) -> int:
+        return self._out_bytes + sum(stage.buffered_bytes for stage in self._stages)
 
-    def _after_progress(self) -> None:
-        held = self._held()
-        if held > HELD_BYTES_MAX:
+    def _apply_backpressure(self) -> None:
+        buffered = self._buffered_bytes()
+        if buffered > BUFFER_HIGH_BYTES:
             self._pause()
-        elif held <= HELD_BYTES_LOW:
+        elif buffered <= BUFFER_LOW_BYTES:
             self._resume()
 
     # -- writing (the pipe is the last stage's Outlet) ------------------------------------
@@ -186,15 +186,15 @@ class Pipe:
     def push(self, data: bytes) -> None:
         """Write bytes that have passed all stages."""
         self._write(memoryview(data))
-        self._after_progress()
+        self._apply_backpressure()
 
     def end(self) -> None:
         """Send EOF after the remaining buffered bytes."""
-        self._end_due = True
-        self._flush_end()
+        self._eof_pending = True
+        self._flush_eof()
 
     def _write(self, data: memoryview) -> None:
-        if self.done or self.silent or self.sink is None:
+        if self.done or self.blackholed or self.sink is None:
             self.counters.discarded += len(data)
             return
         if not self._out:
@@ -204,7 +204,7 @@ class Pipe:
                 sent = 0
             except OSError:
                 self.counters.discarded += len(data)
-                self.owner.sink_broke(self)
+                self.owner.on_write_error(self)
                 return
             self.counters.forwarded += sent
             if sent == len(data):
@@ -213,7 +213,7 @@ class Pipe:
         self._out.append(memoryview(bytes(data)))
         self._out_bytes += len(data)
         self._start_writing()
-        self._after_progress()
+        self._apply_backpressure()
 
     def _writable(self) -> None:
         assert self.sink is not None
@@ -229,14 +229,14 @@ class Pipe:
         except (BlockingIOError, InterruptedError):
             return
         except OSError:
-            self.owner.sink_broke(self)
+            self.owner.on_write_error(self)
             return
         self._stop_writing()
-        self._flush_end()
-        self._after_progress()
+        self._flush_eof()
+        self._apply_backpressure()
 
-    def _flush_end(self) -> None:
-        if not self._end_due or self._out or self.done or self.silent:
+    def _flush_eof(self) -> None:
+        if not self._eof_pending or self._out or self.done or self.blackholed:
             return
         self.done = True
         if self._close_at_end:
@@ -246,9 +246,9 @@ class Pipe:
             try:
                 self.sink.shutdown(socket.SHUT_WR)
             except OSError:
-                self.owner.sink_broke(self)
+                self.owner.on_write_error(self)
                 return
-        self.owner.ended(self)
+        self.owner.on_eof(self)
 
     def _start_writing(self) -> None:
         if not self._writing and self.sink is not None:
@@ -260,15 +260,15 @@ class Pipe:
             self._writing = False
             self.loop.remove_writer(self.sink)
 
-    def _forget_output(self) -> None:
+    def _discard_output(self) -> None:
         self.counters.discarded += self._out_bytes
         self._out.clear()
         self._out_bytes = 0
 
-    def sink_is_gone(self) -> None:
+    def detach_sink(self) -> None:
         """Stop writing but keep reading, so that the source does not notice the failed sink."""
         self._stop_writing()
-        self._forget_output()
+        self._discard_output()
         self.done = True
 
     # -- StageHost methods ----------------------------------------------------------------

@@ -29,7 +29,7 @@ class Emitter(Protocol):
         ...
 
 
-class _Injected:
+class _ActiveFault:
     """An active fault: its ID, and the byte counters when it began."""
 
     def __init__(self, id: str, kind: str, forwarded: int, discarded: int) -> None:
@@ -39,19 +39,19 @@ class _Injected:
         self.discarded = discarded
 
 
-class Relay:
+class Proxy:
     """One proxy: a listener that forwards to one upstream address, through its toxics."""
 
-    def __init__(self, spec: ProxySpec, emitter: Emitter, dice: Random, run_id: str) -> None:
+    def __init__(self, spec: ProxySpec, emitter: Emitter, rng: Random, run_id: str) -> None:
         self.spec = spec
         self.toxics: dict[str, Toxic] = {}
         self.counters: dict[Stream, Counters] = {stream: Counters() for stream in STREAMS}
         self.connections_total = 0
         self.refused_total = 0
         self._emitter = emitter
-        self._dice = dice
+        self._rng = rng
         self._run_id = run_id
-        self._injected: dict[str, _Injected] = {}
+        self._active_faults: dict[str, _ActiveFault] = {}
         self._fault_count = 0
         self._connections: dict[int, Connection] = {}
         self._dials: set[asyncio.Task[None]] = set()
@@ -95,7 +95,7 @@ class Relay:
         for connection in list(self._connections.values()):
             connection.close()
 
-    async def drained(self) -> None:
+    async def wait_closed(self) -> None:
         """Wait for cancelled dials to finish."""
         await asyncio.gather(*self._dials, return_exceptions=True)
 
@@ -111,29 +111,29 @@ class Relay:
             except OSError:  # out of file descriptors: pause accepting briefly
                 listener = self._listener
                 loop.remove_reader(listener)
-                loop.call_later(0.1, self._listen_again, listener)
+                loop.call_later(0.1, self._resume_accepting, listener)
                 return
             if len(self._connections) >= CONNECTIONS_MAX:
                 self.refused_total += 1
                 client.close()
                 continue
-            self._welcome(loop, client)
+            self._open_connection(loop, client)
 
-    def _listen_again(self, listener: socket.socket) -> None:
+    def _resume_accepting(self, listener: socket.socket) -> None:
         if self._listener is listener:
             asyncio.get_running_loop().add_reader(listener, self._accept)
 
-    def _welcome(self, loop: asyncio.AbstractEventLoop, client: socket.socket) -> None:
-        connection = Connection(loop, client, self.counters, self._gone)
+    def _open_connection(self, loop: asyncio.AbstractEventLoop, client: socket.socket) -> None:
+        connection = Connection(loop, client, self.counters, self._on_connection_closed)
         self._connections[id(connection)] = connection
         self.connections_total += 1
         for toxic in self.toxics.values():
-            self._infect(connection, toxic)
+            self._attach_toxic(connection, toxic)
         task = loop.create_task(connection.run(parse_address(self.spec.upstream, "upstream")))
         self._dials.add(task)
         task.add_done_callback(self._dials.discard)
 
-    def _gone(self, connection: Connection) -> None:
+    def _on_connection_closed(self, connection: Connection) -> None:
         self._connections.pop(id(connection), None)
 
     # -- toxics ---------------------------------------------------------------------------
@@ -145,47 +145,47 @@ class Relay:
         self.toxics[toxic.name] = toxic
         discarded = self._totals(toxic.stream)[1]  # the fault's discard count starts here
         for connection in list(self._connections.values()):
-            self._infect(connection, toxic)
-        self._tell_fault(toxic)
-        self._injected[toxic.name].discarded = discarded
+            self._attach_toxic(connection, toxic)
+        self._emit_toxic_fault(toxic)
+        self._active_faults[toxic.name].discarded = discarded
 
     def update_toxic(self, toxic: Toxic, attributes: dict[str, int], toxicity: float) -> None:
         """Update a toxic. If its toxicity changed, redraw which open connections it affects."""
-        throw_again = toxicity != toxic.toxicity
-        self._tell_heal(toxic.name)
+        redraw = toxicity != toxic.toxicity
+        self._emit_heal(toxic.name)
         toxic.attributes, toxic.toxicity = attributes, toxicity
         for connection in list(self._connections.values()):
-            if throw_again:
-                self._cure(connection, toxic)
+            if redraw:
+                self._detach_toxic(connection, toxic)
                 if not connection.closed:
-                    self._infect(connection, toxic)
+                    self._attach_toxic(connection, toxic)
                 continue
             for stage in connection.pipes[toxic.stream].stages():
                 if stage.toxic is toxic:
                     stage.update()
-        self._tell_fault(toxic)
+        self._emit_toxic_fault(toxic)
 
     def remove_toxic(self, name: str) -> None:
         """Remove a toxic. Blackholed connections are closed, so that peers reconnect."""
         toxic = self.toxics[name]
-        crossed = self._crossed(self._injected[name], toxic.stream)
+        traffic = self._traffic_since(self._active_faults[name], toxic.stream)
         for connection in list(self._connections.values()):
-            self._cure(connection, toxic)
-        self._tell_heal(name, crossed)
+            self._detach_toxic(connection, toxic)
+        self._emit_heal(name, traffic)
         del self.toxics[name]
 
-    def _infect(self, connection: Connection, toxic: Toxic) -> None:
-        if toxic.toxicity < 1 and self._dice.random() >= toxic.toxicity:
+    def _attach_toxic(self, connection: Connection, toxic: Toxic) -> None:
+        if toxic.toxicity < 1 and self._rng.random() >= toxic.toxicity:
             return
         pipe: Pipe = connection.pipes[toxic.stream]
-        stage = STAGES[toxic.type](toxic, asyncio.get_running_loop(), self._dice, pipe)
-        pipe.add(stage, silences=toxic.silences())
+        stage = STAGES[toxic.type](toxic, asyncio.get_running_loop(), self._rng, pipe)
+        pipe.add(stage, blackhole=toxic.is_blackhole())
 
-    def _cure(self, connection: Connection, toxic: Toxic) -> None:
+    def _detach_toxic(self, connection: Connection, toxic: Toxic) -> None:
         pipe = connection.pipes[toxic.stream]
         for stage in pipe.stages():
             if stage.toxic is toxic:
-                pipe.take_out(stage)
+                pipe.remove(stage)
 
     # -- enabled --------------------------------------------------------------------------
 
@@ -196,22 +196,22 @@ class Relay:
         if enabled:
             await self.open()
             self.spec.enabled = True
-            self._tell_heal("")
+            self._emit_heal("")
         else:
             self.spec.enabled = False
             self.close()
-            self._tell("", "down", {}, None)
+            self._emit_fault("", "down", {}, None)
 
     # -- the trace ------------------------------------------------------------------------
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the proxy as the API's JSON object."""
         spec: dict[str, Any] = msgspec.to_builtins(self.spec)
-        return spec | {"toxics": [toxic.document() for toxic in self.toxics.values()]}
+        return spec | {"toxics": [toxic.to_json() for toxic in self.toxics.values()]}
 
-    def counters_document(self) -> dict[str, Any]:
+    def counters_json(self) -> dict[str, Any]:
         """Return the byte and connection counters as a JSON object."""
-        streams = {stream: counters.document() for stream, counters in self.counters.items()}
+        streams = {stream: counters.to_json() for stream, counters in self.counters.items()}
         numbers = {
             "connections": len(self._connections),
             "connections_total": self.connections_total,
@@ -221,30 +221,30 @@ class Relay:
 
     def end_faults(self) -> None:
         """Emit a ``heal`` event for every active fault, before the proxy is deleted."""
-        for name in list(self._injected):
-            self._tell_heal(name)
+        for name in list(self._active_faults):
+            self._emit_heal(name)
 
-    def _tell_fault(self, toxic: Toxic) -> None:
+    def _emit_toxic_fault(self, toxic: Toxic) -> None:
         args = dict(toxic.attributes) | {"toxicity": toxic.toxicity}
-        self._tell(toxic.name, toxic.type, args, toxic.stream)
+        self._emit_fault(toxic.name, toxic.type, args, toxic.stream)
 
-    def _tell(self, name: str, kind: str, args: dict[str, Any], stream: Stream | None) -> None:
+    def _emit_fault(self, name: str, kind: str, args: dict[str, Any], stream: Stream | None) -> None:
         self._fault_count += 1
         forwarded, discarded = self._totals(stream)
-        fault = _Injected(f"{self.spec.name}#{self._run_id}.{self._fault_count}", kind, forwarded, discarded)
-        self._injected[name] = fault
+        fault = _ActiveFault(f"{self.spec.name}#{self._run_id}.{self._fault_count}", kind, forwarded, discarded)
+        self._active_faults[name] = fault
         self._emitter.emit(
             "fault",
             id=fault.id,
             kind=kind,
             target=self.spec.name,
             args=args,
-            by=self._by(name, stream),
+            by=self._fault_source(name, stream),
             counters={"bytes_forwarded": forwarded},
         )
 
-    def _tell_heal(self, name: str, crossed: dict[str, int] | None = None) -> None:
-        fault = self._injected.pop(name, None)
+    def _emit_heal(self, name: str, traffic: dict[str, int] | None = None) -> None:
+        fault = self._active_faults.pop(name, None)
         if fault is None:
             return
         stream = self.toxics[name].stream if name in self.toxics else None
@@ -253,18 +253,18 @@ class Relay:
             id=fault.id,
             kind=fault.kind,
             target=self.spec.name,
-            by=self._by(name, stream),
-            counters=crossed or self._crossed(fault, stream),
+            by=self._fault_source(name, stream),
+            counters=traffic or self._traffic_since(fault, stream),
         )
 
-    def _by(self, name: str, stream: Stream | None) -> dict[str, Any]:
+    def _fault_source(self, name: str, stream: Stream | None) -> dict[str, Any]:
         return {"proxy": self.spec.name, "toxic": name or None, "stream": stream or "both"}
 
     def _totals(self, stream: Stream | None) -> tuple[int, int]:
         counted = [self.counters[each] for each in STREAMS if stream in (None, each)]
         return sum(each.forwarded for each in counted), sum(each.discarded for each in counted)
 
-    def _crossed(self, fault: _Injected, stream: Stream | None) -> dict[str, int]:
+    def _traffic_since(self, fault: _ActiveFault, stream: Stream | None) -> dict[str, int]:
         forwarded, discarded = self._totals(stream)
         return {
             "bytes_forwarded": forwarded,

@@ -23,7 +23,7 @@ from chaos.proxy.api import application
 from chaos.proxy.registry import Registry
 from chaos.proxy.toxic import BadRequest, parse_address
 from cluster.clock import SystemClock
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from cluster.trace import new_incarnation
 from cluster.trace_writer import file_tracer
 
@@ -77,7 +77,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
     """
     log = structlog.get_logger("chaos.proxy")
     stop = stop or _stop_on_signals()
-    incarnation = new_incarnation(SystemDice())
+    incarnation = new_incarnation(SystemRng())
     tracer = file_tracer(
         config.node,
         config.trace,
@@ -102,7 +102,7 @@ async def run_proxy(config: ProxyConfig, *, stop: asyncio.Event | None = None) -
             await web.TCPSite(runner, host, port).start()
         except OSError as error:
             raise ProxyConfigInvalid(f"cannot listen on {config.listen}: {error}", hint="choose another port") from None
-        log.info("chaos proxy listening", listen=config.listen, proxies=len(registry.relays()))
+        log.info("chaos proxy listening", listen=config.listen, proxies=len(registry.proxies()))
         await stop.wait()
     finally:
         await runner.cleanup()

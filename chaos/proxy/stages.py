@@ -41,7 +41,7 @@ class Outlet(Protocol):
         ...
 
 
-class Host(Protocol):
+class StageHost(Protocol):
     """Operations that a stage may perform on its connection."""
 
     def discarded(self, count: int) -> None:
@@ -64,13 +64,13 @@ class Host(Protocol):
 class Stage:
     """Base class of toxic implementations. Forwards everything unchanged."""
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
         self.toxic = toxic
         self.timers = timers
-        self.dice = dice
+        self.rng = rng
         self.host = host
         self.next: Outlet
-        self.held = 0
+        self.buffered_bytes = 0
         """Number of bytes buffered in this stage."""
 
     def push(self, data: bytes) -> None:
@@ -99,8 +99,8 @@ class Stage:
 class DelayLine(Stage):
     """Base class of stages that queue data until a due time."""
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
-        super().__init__(toxic, timers, dice, host)
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
+        super().__init__(toxic, timers, rng, host)
         self._queue: deque[tuple[float, bytes | None]] = deque()
         self._timer: Cancellable | None = None
         self._last = 0.0
@@ -109,7 +109,7 @@ class DelayLine(Stage):
         """Forward `data` (None for EOF) at `due`, but never ahead of earlier data."""
         due = self._last = max(due, self._last)
         self._queue.append((due, data))
-        self.held += len(data or b"")
+        self.buffered_bytes += len(data or b"")
         self._arm()
 
     def end(self) -> None:
@@ -120,19 +120,19 @@ class DelayLine(Stage):
         """Forward everything now."""
         self._disarm()
         while self._queue:
-            self._hand_on()
+            self._forward_next()
 
     def drop(self) -> int:
         """Discard the queue."""
         self._disarm()
         self._queue.clear()
-        dropped, self.held = self.held, 0
+        dropped, self.buffered_bytes = self.buffered_bytes, 0
         return dropped
 
     def update(self) -> None:
         """Reschedule the buffered data under the new attributes."""
         self._disarm()
-        waiting, self._last, self.held = list(self._queue), 0.0, 0
+        waiting, self._last, self.buffered_bytes = list(self._queue), 0.0, 0
         self._queue.clear()
         for _, data in waiting:
             if data is None:
@@ -140,28 +140,28 @@ class DelayLine(Stage):
             else:
                 self.push(data)
 
-    def _hand_on(self) -> None:
+    def _forward_next(self) -> None:
         _, data = self._queue.popleft()
         if data is None:
             self.next.end()
         else:
-            self.held -= len(data)
+            self.buffered_bytes -= len(data)
             self.next.push(data)
 
     def _arm(self) -> None:
         if self._timer is None and self._queue and self._queue[0][0] < math.inf:
-            self._timer = self.timers.call_at(self._queue[0][0], self._ring)
+            self._timer = self.timers.call_at(self._queue[0][0], self._on_timer)
 
     def _disarm(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         now = self.timers.time() + 1e-4  # a timer may fire one clock tick early
         while self._queue and self._queue[0][0] <= now:
-            self._hand_on()
+            self._forward_next()
         self._arm()
 
 
@@ -171,7 +171,7 @@ class Latency(DelayLine):
     def push(self, data: bytes) -> None:
         """Delay each chunk from its own arrival, so that delays do not add up."""
         jitter = self.toxic.attributes["jitter"]
-        delay = self.toxic.attributes["latency"] + (self.dice.uniform(-jitter, jitter) if jitter else 0.0)
+        delay = self.toxic.attributes["latency"] + (self.rng.uniform(-jitter, jitter) if jitter else 0.0)
         self.put(self.timers.time() + max(0.0, delay) / 1000, data)
 
 
@@ -180,8 +180,8 @@ class Bandwidth(DelayLine):
 
     PIECE_S = 0.02
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
-        super().__init__(toxic, timers, dice, host)
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
+        super().__init__(toxic, timers, rng, host)
         self._free_at = 0.0
 
     def push(self, data: bytes) -> None:
@@ -211,7 +211,7 @@ class Slicer(DelayLine):
         due = max(self.timers.time(), self._last)
         while start < len(data):
             variation = attributes["size_variation"]
-            size = max(1, attributes["average_size"] + self.dice.randint(-variation, variation))
+            size = max(1, attributes["average_size"] + self.rng.randint(-variation, variation))
             self.put(due, data[start : start + size])
             start += size
             due += attributes["delay"] / 1e6
@@ -247,8 +247,8 @@ class Timeout(Stage):
     The pipe discards the data itself, so none reaches this stage.
     """
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
-        super().__init__(toxic, timers, dice, host)
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
+        super().__init__(toxic, timers, rng, host)
         self._timer: Cancellable | None = None
         self.update()
 
@@ -276,8 +276,8 @@ class Timeout(Stage):
 class ResetPeer(Stage):
     """Discard all data, and send RST to both sides ``timeout`` ms after the first byte."""
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
-        super().__init__(toxic, timers, dice, host)
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
+        super().__init__(toxic, timers, rng, host)
         self._timer: Cancellable | None = None
 
     def push(self, data: bytes) -> None:
@@ -307,26 +307,26 @@ class ResetPeer(Stage):
 class LimitData(Stage):
     """Close the connection after forwarding ``bytes`` bytes."""
 
-    def __init__(self, toxic: Toxic, timers: Timers, dice: Random, host: Host) -> None:
-        super().__init__(toxic, timers, dice, host)
-        self._passed = 0
-        self._over = False
+    def __init__(self, toxic: Toxic, timers: Timers, rng: Random, host: StageHost) -> None:
+        super().__init__(toxic, timers, rng, host)
+        self._forwarded = 0
+        self._limit_reached = False
 
     def push(self, data: bytes) -> None:
         """Forward data up to the limit."""
-        left = max(0, self.toxic.attributes["bytes"] - self._passed)
-        self._passed += min(left, len(data))
+        left = max(0, self.toxic.attributes["bytes"] - self._forwarded)
+        self._forwarded += min(left, len(data))
         if left:
             self.next.push(data[:left])
         self.host.discarded(len(data) - min(left, len(data)))
-        if len(data) >= left and not self._over:
-            self._over = True
+        if len(data) >= left and not self._limit_reached:
+            self._limit_reached = True
             self.host.close_at_end()
             self.next.end()
 
     def end(self) -> None:
         """Forward EOF, unless reaching the limit already did."""
-        if not self._over:
+        if not self._limit_reached:
             self.next.end()
 
 

@@ -44,16 +44,16 @@ class Toxic(Struct):
     toxicity: float
     attributes: dict[str, int]
 
-    def silences(self) -> bool:
+    def is_blackhole(self) -> bool:
         """Return whether this toxic drops all traffic."""
         return self.type == "timeout"
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the toxic as the API's JSON object."""
         return msgspec.to_builtins(self)  # type: ignore[no-any-return]
 
 
-def _whole(value: Any, name: str) -> int:
+def _integer(value: Any, name: str) -> int:
     if isinstance(value, float) and value.is_integer():
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int):
@@ -72,7 +72,7 @@ def check_attributes(kind: str, given: Any, base: dict[str, int] | None = None) 
     for name, value in given.items():
         if name not in known:
             raise BadRequest(f"unknown attribute {name!r} of {kind}; it has: {', '.join(known) or 'none'}")
-        number, largest = _whole(value, name), known[name][1]
+        number, largest = _integer(value, name), known[name][1]
         if not 0 <= number <= largest:
             raise BadRequest(f"attribute {name} must lie in 0..{largest}")
         result[name] = number

@@ -10,14 +10,14 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from chaos.links import Matrix, Pair
+from chaos.links import LinkMatrix, Pair
 
 
 class NotSent(ConnectionError):
     """The request definitely did not reach a replica."""
 
 
-class Unanswered(ConnectionError):
+class NoResponse(ConnectionError):
     """The request got no response, so its outcome is unknown. `code` names the failure."""
 
     def __init__(self, code: str) -> None:
@@ -25,7 +25,7 @@ class Unanswered(ConnectionError):
         self.code = code
 
 
-class Answer(Struct, frozen=True):
+class ApiResponse(Struct, frozen=True):
     """An API response. `document` is the decoded JSON body."""
 
     status: int
@@ -48,7 +48,7 @@ class Api(Protocol):
         """The replica IDs, sorted."""
         ...
 
-    async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
         """Send a GET request, or a POST if `body` is given.
 
         Raises:
@@ -61,7 +61,7 @@ class Api(Protocol):
 class Links(Protocol):
     """Fault injection on directed links. `fault` is an ID to pass to `heal`."""
 
-    async def matrix(self) -> Matrix:
+    async def matrix(self) -> LinkMatrix:
         """Return the links that exist."""
         ...
 

@@ -9,13 +9,13 @@ from typing import Any
 
 from chaos.links import Pair
 from chaos.scenario.backend import Backend
-from chaos.scenario.model import Lease, Step, seconds
+from chaos.scenario.model import ScheduledFault, Step, parse_seconds
 from chaos.scenario.selectors import Roles, resolve, resolve_groups
-from chaos.scenario.view import View
+from chaos.scenario.view import StatusReader
 from raft.errors import SkerryError
 
 
-class Injector:
+class Nemesis:
     """Inject faults and track the active ones, so that all of them can be healed.
 
     The `fault` event is traced before a fault takes any effect, and the `heal` event after it is fully undone. Links
@@ -25,56 +25,58 @@ class Injector:
         injected: The affected nodes, by fault ID.
     """
 
-    def __init__(self, backend: Backend, view: View, dice: Random, run: str) -> None:
+    def __init__(self, backend: Backend, view: StatusReader, rng: Random, run: str) -> None:
         self._processes = backend.processes
         self._links = backend.links
         self._view = view
         self._trace = backend.tracer
-        self._dice = dice
+        self._rng = rng
         self._run = run
-        self._in_force: dict[str, tuple[Step, tuple[str, ...]]] = {}
-        self._whole_since_s: dict[str, float] = {}
-        self.fired: dict[str, tuple[str, ...]] = {}
+        self._active: dict[str, tuple[Step, tuple[str, ...]]] = {}
+        self._effective_since_s: dict[str, float] = {}
+        self.injected: dict[str, tuple[str, ...]] = {}
 
-    async def fire(self, lease: Lease) -> str:
+    async def inject(self, scheduled: ScheduledFault) -> str:
         """Inject a fault and return a description of what it affected.
 
         Raises:
             SkerryError: No node has the selected role, the link does not exist, or the backend failed.
         """
-        step, fault = lease.step, f"{self._run}-{lease.id}"
+        step, fault = scheduled.step, f"{self._run}-{scheduled.id}"
         if step.fault in ("kill", "pause"):
-            nodes = resolve(step.target or "", await self._view.roles(), self._dice)
-            self._tell("fault", fault, step, nodes, {"target": step.target})
-            self._in_force[lease.id] = (step, nodes)
+            nodes = resolve(step.target or "", await self._view.roles(), self._rng)
+            self._trace_fault("fault", fault, step, nodes, {"target": step.target})
+            self._active[scheduled.id] = (step, nodes)
             for node in nodes:
                 await (self._processes.kill(node) if step.fault == "kill" else self._processes.pause(node))
-            words = f"{step.fault} {', '.join(nodes)}"
+            description = f"{step.fault} {', '.join(nodes)}"
         else:
             nodes, pairs, args = await self._links_of(step)
-            self._tell("fault", fault, step, nodes, args | {"links": [f"{a}~{b}" for a, b in pairs]})
-            self._in_force[lease.id] = (step, nodes)
+            self._trace_fault("fault", fault, step, nodes, args | {"links": [f"{a}~{b}" for a, b in pairs]})
+            self._active[scheduled.id] = (step, nodes)
             if step.fault == "delay":
-                latency, jitter = (round(seconds(text or "0ms", "") * 1000) for text in (step.latency, step.jitter))
+                latency, jitter = (
+                    round(parse_seconds(text or "0ms", "") * 1000) for text in (step.latency, step.jitter)
+                )
                 await self._links.delay(fault, pairs, latency_ms=latency, jitter_ms=jitter)
             else:
                 await self._links.cut(fault, pairs)
-            words = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
-        self._whole_since_s[lease.id] = _now_s()
-        self.fired[lease.id] = nodes
-        return words
+            description = f"{step.fault} {', '.join(nodes)}: {len(pairs)} links"
+        self._effective_since_s[scheduled.id] = _now_s()
+        self.injected[scheduled.id] = nodes
+        return description
 
     async def heal(self, id: str) -> None:
         """Heal one fault. Do nothing if it is not active."""
-        found = self._in_force.get(id)
+        found = self._active.get(id)
         if found is None:
             return
         step, nodes = found
         fault = f"{self._run}-{id}"
         healing_s = _now_s()
-        others = [other for name, other in self._in_force.items() if name != id]
-        held = [node for other, there in others if other.fault == step.fault for node in there]
-        freed = [node for node in nodes if node not in held]
+        others = [other for name, other in self._active.items() if name != id]
+        still_faulty = [node for other, other_nodes in others if other.fault == step.fault for node in other_nodes]
+        freed = [node for node in nodes if node not in still_faulty]
         if step.fault == "kill":
             running = await self._processes.pids()
             for node in freed:
@@ -85,16 +87,16 @@ class Injector:
                 await self._processes.resume(node)
         else:
             await self._links.heal(fault)
-        self._in_force.pop(id, None)
-        whole_ms = int(1000 * (healing_s - self._whole_since_s.pop(id, healing_s)))
-        self._tell(
+        self._active.pop(id, None)
+        whole_ms = int(1000 * (healing_s - self._effective_since_s.pop(id, healing_s)))
+        self._trace_fault(
             "heal", fault, step, nodes, {"whole_ms": whole_ms, "healing_ms": int(1000 * (_now_s() - healing_s)) + 1}
         )
 
     async def heal_all(self) -> list[str]:
         """Heal every active fault, continuing after errors. Return the errors."""
         failures = []
-        for id in list(self._in_force):
+        for id in list(self._active):
             try:
                 await self.heal(id)
             except (SkerryError, OSError, TimeoutError) as error:
@@ -105,21 +107,21 @@ class Injector:
         """Resolve a network fault to (target nodes, links, trace arguments)."""
         roles, matrix = await self._view.roles(), await self._links.matrix()
         if step.fault == "partition":
-            bridge = resolve(step.bridge, roles, self._dice) if step.bridge else ()
-            apart = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)
-            groups = resolve_groups(step.groups, apart, self._dice)
-            told = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
-            return groups[0], matrix.between(groups), told
+            bridge = resolve(step.bridge, roles, self._rng) if step.bridge else ()
+            unbridged = Roles(roles.leader, tuple(r for r in roles.replicas if r not in bridge), roles.agents)
+            groups = resolve_groups(step.groups, unbridged, self._rng)
+            trace_args = {"groups": groups, "selectors": step.groups, "bridge": list(bridge)}
+            return groups[0], matrix.between(groups), trace_args
         if step.fault == "isolate":
-            nodes = resolve(step.target or "", roles, self._dice)
+            nodes = resolve(step.target or "", roles, self._rng)
             others = [node for node in (*roles.replicas, *roles.agents) if node not in nodes]
             return nodes, matrix.between([nodes, others]), {"target": step.target}
-        sources = resolve(step.from_ or "", roles, self._dice)
-        targets = resolve(step.to or "", roles, self._dice, taken=sources)
+        sources = resolve(step.from_ or "", roles, self._rng)
+        targets = resolve(step.to or "", roles, self._rng, taken=sources)
         args = {"from": list(sources), "to": list(targets), "selectors": [step.from_, step.to]}
         return sources, matrix.directed(sources, targets), args
 
-    def _tell(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
+    def _trace_fault(self, kind: str, fault: str, step: Step, nodes: Sequence[str], args: dict[str, Any]) -> None:
         """Trace a process fault once per node and a link fault once. The proxies trace the individual links."""
         rule = {"kill": "SIGKILL", "pause": "SIGSTOP"}.get(step.fault or "", "scenario")
         targets = list(nodes) if step.fault in ("kill", "pause") else [",".join(nodes)]

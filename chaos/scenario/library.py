@@ -9,7 +9,7 @@ from chaos.scenario.model import Scenario, parse_scenario
 _SUFFIX = ".toml"
 
 
-def scenarios() -> list[Scenario]:
+def builtin_scenarios() -> list[Scenario]:
     """Return the built-in scenarios, sorted by name."""
     found = [
         entry for entry in resources.files("chaos").joinpath("scenarios").iterdir() if entry.name.endswith(_SUFFIX)
@@ -32,7 +32,7 @@ def load_scenario(name_or_path: str) -> Scenario:
         except (OSError, UnicodeDecodeError) as error:
             raise ScenarioInvalid(f"cannot read {name_or_path}: {error}", hint="pass the path of a TOML file") from None
         return parse_scenario(text, name_or_path)
-    known = {scenario.name: scenario for scenario in scenarios()}
+    known = {scenario.name: scenario for scenario in builtin_scenarios()}
     if name_or_path not in known:
         raise ScenarioInvalid(f"there is no scenario {name_or_path!r}", hint=f"built-in scenarios: {', '.join(known)}")
     return known[name_or_path]

@@ -12,15 +12,15 @@ import aiohttp
 
 from chaos.errors import TraceUnreadable
 from chaos.links import ProxyLinks
-from chaos.scenario.backend import Answer, Backend, NotSent, Processes, Unanswered
+from chaos.scenario.backend import ApiResponse, Backend, NotSent, Processes, NoResponse
 from chaos.scenario.model import Scenario
-from chaos.scenario.runner import Run, RunResult, Say, judge, silent
-from chaos.scenario.view import View
+from chaos.scenario.runner import Run, RunResult, Progress, evaluate_run, silent
+from chaos.scenario.view import StatusReader
 from chaos.toxiproxy_client import ToxiproxyClient
 from chaos.trace.events import FLUSH_MS
 from chaos.trace.reader import read_trace
 from cluster.clock import SystemClock
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from cluster.trace import new_incarnation
 from cluster.trace_writer import file_tracer
 
@@ -59,23 +59,23 @@ class HttpApi:
         """The replica IDs, sorted."""
         return tuple(sorted(self._apis))
 
-    async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
         """Send a GET request, or a POST if `body` is given."""
         method = "GET" if body is None else "POST"
         try:
             async with asyncio.timeout(timeout_s):
-                async with self._session.request(method, self._apis[replica] + path, json=body) as answer:
-                    return Answer(answer.status, await answer.json(content_type=None))
+                async with self._session.request(method, self._apis[replica] + path, json=body) as response:
+                    return ApiResponse(response.status, await response.json(content_type=None))
         except aiohttp.ClientConnectorError:
             raise NotSent("unreachable") from None  # no connection, so the request never left
         except TimeoutError:
-            raise Unanswered("timeout") from None
+            raise NoResponse("timeout") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            raise Unanswered(type(error).__name__) from None
+            raise NoResponse(type(error).__name__) from None
 
 
 async def run_scenario(
-    scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Say = silent
+    scenario: Scenario, cluster: Cluster, *, seed: int | None = None, say: Progress = silent
 ) -> RunResult:
     """Run a scenario and return its result. All faults are healed on exit, even after cancellation.
 
@@ -86,7 +86,7 @@ async def run_scenario(
         say: Called with each line of progress output.
     """
     chosen = scenario.seed if seed is None else seed
-    incarnation = new_incarnation(SystemDice())
+    incarnation = new_incarnation(SystemRng())
     meta = {"backend": "proxy", "scenario": scenario.name, "seed": chosen}
     tracer = file_tracer("client", cluster.trace, SystemClock(), incarnation=incarnation, meta=meta)
     try:
@@ -94,12 +94,12 @@ async def run_scenario(
             links = ProxyLinks(ToxiproxyClient(cluster.chaos_api, token=cluster.chaos_token))
             backend = Backend("proxy", HttpApi(cluster.apis, session), links, cluster, tracer)
             run = Run(scenario, backend, f"c{incarnation}", Random(f"scenario:{chosen}"), say)  # noqa: S311
-            await run.carry_out()
+            await run.execute()
         tracer.close()
         await asyncio.sleep(FLUSH_MS / 1000)  # let the running cluster flush its last events
         await cluster.collect_trace()
         trace = await asyncio.to_thread(read_trace, cluster.trace)
-        return await asyncio.to_thread(judge, scenario, trace, run, str(cluster.trace))
+        return await asyncio.to_thread(evaluate_run, scenario, trace, run, str(cluster.trace))
     finally:
         tracer.close()
 
@@ -119,7 +119,7 @@ async def heal_everything(cluster: Cluster) -> list[str]:
     healed = await heal_links(cluster.chaos_api, cluster.chaos_token)
     running = await cluster.pids()
     async with _session(cluster) as session:
-        agents = (await View(HttpApi(cluster.apis, session)).roles()).agents
+        agents = (await StatusReader(HttpApi(cluster.apis, session)).roles()).agents
     for name in running:
         if name != "proxy" and await cluster.resume(name):
             healed.append(f"{name} resumed")
@@ -127,19 +127,19 @@ async def heal_everything(cluster: Cluster) -> list[str]:
         if name not in running:
             await cluster.start(name)
             healed.append(f"{name} started")
-    await asyncio.to_thread(tell_healed, cluster.trace)
+    await asyncio.to_thread(trace_heals, cluster.trace)
     return healed
 
 
-def tell_healed(directory: Path) -> None:
+def trace_heals(directory: Path) -> None:
     """Trace a `heal` event for each fault that an interrupted scenario left open."""
     with contextlib.suppress(TraceUnreadable):  # no scenario has run yet
         trace = read_trace(directory, "client-*.jsonl")
         ended = {event.text("id") for event in trace.kind("heal")}
-        lasting = [event for event in trace.kind("fault") if event.text("id") not in ended]
-        if lasting:
-            tracer = file_tracer("client", directory, SystemClock(), incarnation=new_incarnation(SystemDice()))
-            for fault in lasting:
+        unhealed = [event for event in trace.kind("fault") if event.text("id") not in ended]
+        if unhealed:
+            tracer = file_tracer("client", directory, SystemClock(), incarnation=new_incarnation(SystemRng()))
+            for fault in unhealed:
                 fields = {name: fault.f[name] for name in ("id", "kind", "target")}
                 tracer.emit("heal", args={}, by={"rule": "by-hand"}, **fields)
             tracer.close()

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from chaos.scenario.backend import Api, Emitter, NotSent, Unanswered
+from chaos.scenario.backend import Api, Emitter, NotSent, NoResponse
 from chaos.scenario.measures import LOAD_STARTED, LOAD_STOPPED
-from chaos.scenario.model import Load, seconds
+from chaos.scenario.model import Load, parse_seconds
 
-ASK_AGAIN_S = 10.0
+RESOLVE_TIMEOUT_S = 10.0
 """Time allowed for resolving unknown outcomes after the last heal."""
-ASK_AGAIN_AFTER_S = 0.5
+RETRY_INTERVAL_S = 0.5
 STOP_TIMEOUT_S = 3.0
 INFLIGHT_MAX = 64
 """Maximum concurrent requests per client. A client at the limit skips its next request."""
@@ -37,8 +37,8 @@ class LoadGenerator:
         self._api = api
         self._trace = trace
         self._run = run
-        self._timeout_s = seconds(load.timeout, "load.timeout")
-        self.asked = 0
+        self._timeout_s = parse_seconds(load.timeout, "load.timeout")
+        self.sent = 0
         self.failed = 0
         self.acknowledged: list[tuple[float, int]] = []
         self.unknown: dict[str, str] = {}
@@ -51,7 +51,7 @@ class LoadGenerator:
         async with asyncio.TaskGroup() as tasks:
             for number, replica in enumerate(self._api.replicas):
                 tasks.create_task(self._client(number, replica, stop))
-            tasks.create_task(self._ask_again(stop))
+            tasks.create_task(self._retry_unknown(stop))
             await stop.wait()
             self._trace.emit("note", text=LOAD_STOPPED, run=self._run)
 
@@ -63,15 +63,15 @@ class LoadGenerator:
         due = start + period * number / clients
         turn = 0
         async with asyncio.TaskGroup() as requests:
-            under_way: set[asyncio.Task[None]] = set()
+            in_flight: set[asyncio.Task[None]] = set()
             while not await _is_set_within(stop, due - loop.time()):
                 due = max(due + period, loop.time())
                 turn += 1
-                if len(under_way) < INFLIGHT_MAX:
+                if len(in_flight) < INFLIGHT_MAX:
                     job = self._job_name(turn * clients + number, loop.time() - start)
                     task = requests.create_task(self._submit(f"{self._run}.{replica}.{turn}", job, replica))
-                    under_way.add(task)
-                    task.add_done_callback(under_way.discard)
+                    in_flight.add(task)
+                    task.add_done_callback(in_flight.discard)
 
     def _job_name(self, sequence: int, elapsed_s: float) -> str:
         jobs = self._load.jobs
@@ -79,10 +79,10 @@ class LoadGenerator:
             sequence = int(jobs * elapsed_s / self._duration_s) if elapsed_s < self._duration_s else jobs - 1
         return f"{self._run}-{sequence % jobs}"
 
-    async def _ask_again(self, stop: asyncio.Event) -> None:
+    async def _retry_unknown(self, stop: asyncio.Event) -> None:
         """Retry unknown outcomes promptly, because a job remembers only its latest request IDs."""
         turn = 0
-        while not await _is_set_within(stop, ASK_AGAIN_AFTER_S):
+        while not await _is_set_within(stop, RETRY_INTERVAL_S):
             for request, job in list(self.unknown.items())[:INFLIGHT_MAX]:
                 if stop.is_set():
                     return
@@ -91,7 +91,7 @@ class LoadGenerator:
                 await self._submit(request, job, replicas[turn % len(replicas)])
 
     async def _submit(self, request: str, job: str, replica: str) -> None:
-        self.asked += 1
+        self.sent += 1
         self._to_stop.add(job)
         key = f"default/{job}"
         common = {"id": request, "client": f"client-{replica}", "op": "submit", "key": key}
@@ -124,23 +124,23 @@ class LoadGenerator:
     ) -> tuple[str, dict[str, Any], str]:
         """Send one request and return (phase, value, error code)."""
         try:
-            answer = await self._api.ask(replica, path, body=body, timeout_s=timeout_s)
+            response = await self._api.request(replica, path, body=body, timeout_s=timeout_s)
         except NotSent:
             return "fail", {}, "unreachable"
-        except Unanswered as error:
+        except NoResponse as error:
             return "info", {}, error.code
-        found = answer.document
-        if not isinstance(found, dict):
+        document = response.document
+        if not isinstance(document, dict):
             return "info", {}, "not-understood"
-        if answer.status in (200, 201) and isinstance(found.get("index"), int):
-            return "ok", {"index": found["index"], "version": found.get("version", 0)}, ""
-        phase = "fail" if found.get("outcome") == "not-done" else "info"
-        return phase, {}, str(found.get("code", answer.status))
+        if response.status in (200, 201) and isinstance(document.get("index"), int):
+            return "ok", {"index": document["index"], "version": document.get("version", 0)}, ""
+        phase = "fail" if document.get("outcome") == "not-done" else "info"
+        return phase, {}, str(document.get("code", response.status))
 
     async def resolve_unknown(self) -> int:
         """Retry every request with an unknown outcome. Return how many remain unknown."""
         try:
-            async with asyncio.timeout(ASK_AGAIN_S):
+            async with asyncio.timeout(RESOLVE_TIMEOUT_S):
                 while self.unknown:
                     for request, job in list(self.unknown.items()):
                         for replica in self._api.replicas:
@@ -148,7 +148,7 @@ class LoadGenerator:
                             if request not in self.unknown:
                                 break
                     if self.unknown:
-                        await asyncio.sleep(ASK_AGAIN_AFTER_S)
+                        await asyncio.sleep(RETRY_INTERVAL_S)
         except TimeoutError:
             pass
         return len(self.unknown)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from chaos.trace.checkers.acknowledged import lost_answers
+from chaos.trace.checkers.acknowledged import lost_writes
 from chaos.trace.checkers.links import full_cuts
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import afflictions
-from chaos.trace.runs import Attempt, attempts, gap_ms, meetings, overlap_ms, successions
+from chaos.trace.faults import fault_intervals
+from chaos.trace.runs import Attempt, attempts, gap_ms, overlap_candidates, overlap_ms, successions
 
-OWN_FAULTS = ("partition", "cut", "isolate", "delay", "kill", "pause")
+SCENARIO_FAULTS = ("partition", "cut", "isolate", "delay", "kill", "pause")
 LOAD_STARTED, LOAD_STOPPED = "load started", "load stopped"
 """Texts of the trace notes that delimit the load period."""
 ROUNDING_S = 0.002
@@ -18,7 +18,7 @@ ROUNDING_S = 0.002
 
 
 def _faults(trace: Trace, run: str) -> list[Event]:
-    return [e for e in trace.kind("fault") if e.f.get("kind") in OWN_FAULTS and e.text("id").startswith(f"{run}-")]
+    return [e for e in trace.kind("fault") if e.f.get("kind") in SCENARIO_FAULTS and e.text("id").startswith(f"{run}-")]
 
 
 def _requests(trace: Trace, run: str, phase: str) -> dict[str, Event]:
@@ -41,29 +41,29 @@ def _start_ms(trace: Trace, run: str) -> int | None:
     return faults[0].ms if faults else _note_ms(trace, run, LOAD_STARTED)
 
 
-def _is_own(allocation: str, run: str) -> bool:
+def _belongs_to_run(allocation: str, run: str) -> bool:
     return allocation.startswith(f"default/{run}-")
 
 
 def metrics(trace: Trace, run: str) -> dict[str, int | None]:
     """The metrics of one scenario run. A metric with nothing to measure is None, never 0."""
-    answers = list(_requests(trace, run, "ok").values())
+    acks = list(_requests(trace, run, "ok").values())
     start = _start_ms(trace, run)
     elected = [e for e in _elections(trace) if start is not None and e.ms >= start]
-    lost = [e for e in lost_answers(trace) if e.text("id").startswith(f"{run}.")]
+    lost = [e for e in lost_writes(trace) if e.text("id").startswith(f"{run}.")]
     return {
-        "unavailable_ms": _unavailable_ms(trace, run, answers),
+        "unavailable_ms": _unavailable_ms(trace, run, acks),
         "elect_ms": elected[0].ms - start if elected and start is not None else None,
-        "acked": len(answers),
-        "acked_lost": len(lost) if answers and trace.voters else None,
+        "acked": len(acks),
+        "acked_lost": len(lost) if acks and trace.voters else None,
         "placed_during_fault": _placed_during_fault(trace, run),
         "double_run_ms": double_run_ms(trace, run),
-        **_of_replacements(trace, run, start),
+        **_replacement_metrics(trace, run, start),
         "elections": len(elected) if start is not None and trace.voters else None,
     }
 
 
-def _of_replacements(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:
+def _replacement_metrics(trace: Trace, run: str, start: int | None) -> dict[str, int | None]:
     """Measure how soon replacements started, and their gap or overlap with the attempts they replaced."""
     found = replacements(trace, run)
     gaps = [gap for older, newer in found if (gap := gap_ms(older, newer)) is not None]
@@ -84,20 +84,22 @@ def _elections(trace: Trace) -> list[Event]:
     return sorted(terms.values(), key=lambda e: e.hlc)
 
 
-def _unavailable_ms(trace: Trace, run: str, answers: list[Event]) -> int | None:
+def _unavailable_ms(trace: Trace, run: str, acks: list[Event]) -> int | None:
     """The longest part of the load period without an acknowledged write, including its start and its end."""
     start, end = _note_ms(trace, run, LOAD_STARTED), _note_ms(trace, run, LOAD_STOPPED)
     if start is None or end is None:
         return None
-    times = [start, *(e.ms for e in answers if start <= e.ms <= end), end]
+    times = [start, *(e.ms for e in acks if start <= e.ms <= end), end]
     return max(later - earlier for earlier, later in pairwise(times))
 
 
 def double_run_ms(trace: Trace, run: str) -> int | None:
     """Total time in which an allocation of the load ran twice, even if its job allows that. None if none ran."""
-    if not any(_is_own(allocation, run) for allocation in attempts(trace)):
+    if not any(_belongs_to_run(allocation, run) for allocation in attempts(trace)):
         return None
-    return sum(overlap_ms(older, newer) for older, newer in meetings(trace) if _is_own(older.allocation, run))
+    return sum(
+        overlap_ms(older, newer) for older, newer in overlap_candidates(trace) if _belongs_to_run(older.allocation, run)
+    )
 
 
 def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
@@ -106,14 +108,17 @@ def replacements(trace: Trace, run: str) -> list[tuple[Attempt, Attempt]]:
     return [
         (older, newer)
         for older, newer in successions(trace)
-        if _is_own(older.allocation, run) and start is not None and newer.start_ms >= start and older.node != newer.node
+        if _belongs_to_run(older.allocation, run)
+        and start is not None
+        and newer.start_ms >= start
+        and older.node != newer.node
     ]
 
 
 def _during_fault(trace: Trace, run: str, spans: list[tuple[Event, Event]]) -> int:
     """Count the spans that begin and end while one fault of the run is fully in effect."""
     own = {event.ref for event in _faults(trace, run)}
-    faults = [each for each in trace.derive(afflictions) if each.fault.ref in own]
+    faults = [each for each in trace.derive(fault_intervals) if each.fault.ref in own]
     return sum(any(fault.lasts_through(begin.t - ROUNDING_S, end.t) for fault in faults) for begin, end in spans)
 
 
@@ -121,7 +126,7 @@ def _placed_during_fault(trace: Trace, run: str) -> int:
     """Count the load's allocations that were both placed and started during a fault."""
     binds: dict[tuple[str, int], Event] = {}
     for event in trace.kind("place"):
-        if event.f.get("do") == "bind" and _is_own(event.text("allocation"), run):
+        if event.f.get("do") == "bind" and _belongs_to_run(event.text("allocation"), run):
             binds.setdefault((event.text("allocation"), event.number("epoch")), event)
     starts = {(each.allocation, each.epoch): each.started for found in attempts(trace).values() for each in found}
     return _during_fault(trace, run, [(bind, starts[key]) for key, bind in binds.items() if key in starts])
@@ -137,7 +142,7 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
     faults = _faults(trace, run)
     start, start_hlc = (faults[0].ms, faults[0].hlc) if faults else (None, None)
     sent = _requests(trace, run, "invoke")
-    writes = [(sent[id], answer) for id, answer in _requests(trace, run, "ok").items() if id in sent]
+    writes = [(sent[id], ack) for id, ack in _requests(trace, run, "ok").items() if id in sent]
     return {
         "leader-changed": start is not None and _leader_changed(trace, start),
         "write-during-fault": _during_fault(trace, run, writes) > 0,
@@ -148,8 +153,8 @@ def sometimes(trace: Trace, run: str) -> dict[str, bool]:
             heal is not None for fault, heal in full_cuts(trace) if start is not None and fault.ms >= start - 1
         ),
         "process-restarted": any(
-            life.next_hlc is not None and start_hlc is not None and life.killed_hlc >= start_hlc
-            for life in trace.lives.values()
-            if life.killed_hlc
+            incarnation.next_hlc is not None and start_hlc is not None and incarnation.killed_hlc >= start_hlc
+            for incarnation in trace.incarnations.values()
+            if incarnation.killed_hlc
         ),
     }

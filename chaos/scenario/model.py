@@ -40,7 +40,7 @@ Id = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9-]{0,31}$")]
 FaultKind = Literal["partition", "cut", "isolate", "delay", "kill", "pause"]
 
 
-class ClusterShape(Struct, frozen=True, forbid_unknown_fields=True):
+class ClusterSize(Struct, frozen=True, forbid_unknown_fields=True):
     """The minimum cluster size that the scenario needs."""
 
     replicas: Annotated[int, Meta(ge=1, le=5)] = 3
@@ -111,13 +111,13 @@ class Scenario(Struct, frozen=True, forbid_unknown_fields=True):
     lesson: Annotated[str, Meta(max_length=500)] = ""
     seed: Annotated[int, Meta(ge=0, le=(1 << 63) - 1)] = 0
     duration: str = "15s"
-    cluster: ClusterShape = field(default_factory=ClusterShape)
+    cluster: ClusterSize = field(default_factory=ClusterSize)
     load: Load = field(default_factory=Load)
     at: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     expect: Expect = field(default_factory=Expect)
 
 
-class Lease(Struct, frozen=True):
+class ScheduledFault(Struct, frozen=True):
     """A fault with its start and end, in seconds from the start of the load."""
 
     id: str
@@ -126,7 +126,7 @@ class Lease(Struct, frozen=True):
     end_s: float
 
 
-def seconds(text: str, where: str) -> float:
+def parse_seconds(text: str, where: str) -> float:
     """Parse a duration such as ``500ms``, ``5s`` or ``2m``. Raise ScenarioInvalid if it is malformed."""
     found = _DURATION.fullmatch(text)
     if found is None:
@@ -160,14 +160,14 @@ def parse_scenario(text: str, source: str) -> Scenario:
         ) from None
     _check_load(scenario, source)
     _check_expect(scenario.expect, source)
-    leases(scenario, source)
+    fault_schedule(scenario, source)
     return scenario
 
 
 def _check_load(scenario: Scenario, source: str) -> None:
     if _RATE.fullmatch(scenario.load.rate) is None or not 0 < scenario.load.per_second <= 10_000:
         raise ScenarioInvalid(f'{source}: load.rate must be like "20/s", not {scenario.load.rate!r}')
-    seconds(scenario.load.timeout, f"{source}: load.timeout")
+    parse_seconds(scenario.load.timeout, f"{source}: load.timeout")
 
 
 def _check_expect(expect: Expect, source: str) -> None:
@@ -183,17 +183,17 @@ def _check_expect(expect: Expect, source: str) -> None:
                     f"{source}: expect.{kind} has no option {name!r}", hint=f"valid options: {', '.join(known)}"
                 )
     for name, limit in expect.eventually.items():
-        seconds(limit, f"{source}: expect.eventually.{name}")
+        parse_seconds(limit, f"{source}: expect.eventually.{name}")
 
 
-def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
+def fault_schedule(scenario: Scenario, source: str = "scenario") -> list[ScheduledFault]:
     """Return all faults with their end times, sorted by start. Raise ScenarioInvalid if the schedule is invalid."""
-    duration = seconds(scenario.duration, f"{source}: duration")
+    duration = parse_seconds(scenario.duration, f"{source}: duration")
     starts: dict[str, tuple[float, Step]] = {}
     ends: dict[str, float] = {}
     for number, step in enumerate(scenario.at, 1):
         where = f"{source}: at[{number - 1}]"
-        at = seconds(step.t, f"{where}.t")
+        at = parse_seconds(step.t, f"{where}.t")
         if at > duration:
             raise ScenarioInvalid(f"{where}: t = {step.t} is after the end of the scenario ({scenario.duration})")
         if (step.fault is None) == (step.heal is None):
@@ -205,7 +205,7 @@ def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
             _check_fault(step, where)
             starts[id] = (at, step)
             if step.for_ is not None:
-                ends[id] = at + seconds(step.for_, f"{where}.for")
+                ends[id] = at + parse_seconds(step.for_, f"{where}.for")
             continue
         begun = [id for id, (start, _) in starts.items() if start < at]
         healed = begun if step.heal == "*" else [step.heal or ""]
@@ -220,11 +220,11 @@ def leases(scenario: Scenario, source: str = "scenario") -> list[Lease]:
             )
         if not start < ends[id] <= duration:
             raise ScenarioInvalid(f"{source}: fault {id!r} must end after it starts and before the scenario ends")
-    found = [Lease(id, step, start, ends[id]) for id, (start, step) in starts.items()]
-    return sorted(found, key=lambda lease: lease.start_s)
+    found = [ScheduledFault(id, step, start, ends[id]) for id, (start, step) in starts.items()]
+    return sorted(found, key=lambda fault: fault.start_s)
 
 
-_NEEDS: dict[str, tuple[str, ...]] = {
+_REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
     "partition": ("groups",),
     "cut": ("from_", "to"),
     "isolate": ("target",),
@@ -234,12 +234,12 @@ _NEEDS: dict[str, tuple[str, ...]] = {
 }
 
 
-_MAY_HAVE = {"delay": ("jitter",), "partition": ("bridge",)}
+_OPTIONAL_FIELDS = {"delay": ("jitter",), "partition": ("bridge",)}
 
 
 def _check_fault(step: Step, where: str) -> None:
-    needed = _NEEDS[step.fault or ""]
-    allowed = (*needed, *_MAY_HAVE.get(step.fault or "", ()))
+    needed = _REQUIRED_FIELDS[step.fault or ""]
+    allowed = (*needed, *_OPTIONAL_FIELDS.get(step.fault or "", ()))
     for name in ("groups", "bridge", "from_", "to", "target", "latency", "jitter"):
         value, shown = getattr(step, name), name.rstrip("_")
         if name in needed and not value:
@@ -250,6 +250,6 @@ def _check_fault(step: Step, where: str) -> None:
         raise ScenarioInvalid(f"{where}: a partition needs at least two groups")
     for name, value in (("latency", step.latency), ("jitter", step.jitter)):
         if value is not None:
-            seconds(value, f"{where}.{name}")
+            parse_seconds(value, f"{where}.{name}")
     for selector in step.selectors:
         check_selector(selector, where)

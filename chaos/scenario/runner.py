@@ -15,26 +15,26 @@ from msgspec import Struct
 
 from chaos.errors import SelectorUnresolved
 from chaos.scenario.backend import Backend
-from chaos.scenario.faults import Injector
+from chaos.scenario.faults import Nemesis
 from chaos.scenario.load import LoadGenerator
 from chaos.scenario.measures import metrics, sometimes
-from chaos.scenario.model import ClusterShape, Lease, Scenario, leases, seconds
+from chaos.scenario.model import ClusterSize, ScheduledFault, Scenario, fault_schedule, parse_seconds
 from chaos.scenario.selectors import Roles, check_named
-from chaos.scenario.view import View, until
+from chaos.scenario.view import StatusReader, until
 from chaos.trace.check import CheckResult, check_trace
 from chaos.trace.checkers import Finding
 from chaos.trace.events import Trace
 from raft.errors import SkerryError
 
 STEADY_TIMEOUT_S = 15.0
-REGISTERED_S = 5.0
+REGISTRATION_TIMEOUT_S = 5.0
 """How long agents may take to register, once the replicas are healthy."""
 HEAL_TIMEOUT_S = 30.0
 RECHECK_TIMEOUT_S = 10.0
 """Minimum time for an `eventually` condition to hold again after the load has stopped."""
 CLEANUP_TIMEOUT_S = 30.0
 
-Say = Callable[[str], None]
+Progress = Callable[[str], None]
 Condition = Callable[[str], Awaitable[bool]]
 """Queries one replica to see whether an `eventually` expectation holds."""
 
@@ -76,19 +76,19 @@ class Run:
         unknowns: Reasons why the run is inconclusive.
     """
 
-    def __init__(self, scenario: Scenario, backend: Backend, id: str, dice: Random, say: Say = silent) -> None:
+    def __init__(self, scenario: Scenario, backend: Backend, id: str, rng: Random, say: Progress = silent) -> None:
         self._scenario = scenario
         self._say = say
-        self._view = View(backend.api)
-        self._injector = Injector(backend, self._view, dice, id)
-        self._duration_s = seconds(scenario.duration, "duration")
+        self._view = StatusReader(backend.api)
+        self._nemesis = Nemesis(backend, self._view, rng, id)
+        self._duration_s = parse_seconds(scenario.duration, "duration")
         self._load = LoadGenerator(scenario.load, backend.api, backend.tracer, id, self._duration_s)
         self.id = id
         self._held: list[str] = []
         self.failures: list[str] = []
         self.unknowns: list[str] = []
 
-    async def carry_out(self) -> None:
+    async def execute(self) -> None:
         """Execute the scenario. `evaluate_run` computes the verdict afterwards."""
         status = await until(self._view.steady, STEADY_TIMEOUT_S)
         if status is None:
@@ -97,10 +97,10 @@ class Run:
                 "if an earlier run left faults behind, run `skerry chaos heal`"
             )
             return
-        await until(self._large_enough, REGISTERED_S)
+        await until(self._large_enough, REGISTRATION_TIMEOUT_S)
         roles = await self._view.roles()
-        if (small := _too_small(self._scenario.cluster, roles)) is not None:
-            self.unknowns.append(small)
+        if (size_error := _too_small(self._scenario.cluster, roles)) is not None:
+            self.unknowns.append(size_error)
             return
         try:
             for selector in [selector for step in self._scenario.at for selector in step.selectors]:
@@ -129,32 +129,32 @@ class Run:
                     await asyncio.sleep(max(0.0, end - loop.time()))
                 stop.set()
         finally:
-            await self._heal_for_sure()
+            await self._heal_shielded()
 
     async def _faults(self) -> bool:
         """Inject and heal on schedule. Returns True after the last heal, or False as soon as a step fails."""
         loop = asyncio.get_running_loop()
         start = loop.time()
-        moments: list[tuple[float, int, Lease]] = []
+        actions: list[tuple[float, int, ScheduledFault]] = []
         current = ""
-        for lease in leases(self._scenario):
-            moments += [(lease.start_s, 1, lease), (lease.end_s, 0, lease)]
+        for fault in fault_schedule(self._scenario):
+            actions += [(fault.start_s, 1, fault), (fault.end_s, 0, fault)]
         try:
-            for at, fires, lease in sorted(moments, key=lambda moment: moment[:2]):
-                current = f"{lease.step.fault} ({lease.id}, at {at:g} s)"
+            for at, is_start, fault in sorted(actions, key=lambda action: action[:2]):
+                current = f"{fault.step.fault} ({fault.id}, at {at:g} s)"
                 await asyncio.sleep(max(0.0, start + at - loop.time()))
-                if fires:
-                    self._say(f"{at:g} s: {await self._injector.fire(lease)}")
+                if is_start:
+                    self._say(f"{at:g} s: {await self._nemesis.inject(fault)}")
                 else:
-                    await self._injector.heal(lease.id)
-                    self._say(f"{at:g} s: {lease.id} healed; {len(self._load.acknowledged)} writes acknowledged")
+                    await self._nemesis.heal(fault.id)
+                    self._say(f"{at:g} s: {fault.id} healed; {len(self._load.acknowledged)} writes acknowledged")
         except SkerryError as error:
             self.unknowns.append(f"{current} could not be injected: {error}")
             return False
         return True
 
-    async def _heal_for_sure(self) -> None:
-        healing = asyncio.ensure_future(self._injector.heal_all())
+    async def _heal_shielded(self) -> None:
+        healing = asyncio.ensure_future(self._nemesis.heal_all())
         try:
             async with asyncio.timeout(HEAL_TIMEOUT_S):
                 failed = await asyncio.shield(healing)
@@ -183,7 +183,7 @@ class Run:
         healed, limit = loop.time(), self._scenario.expect.eventually[name]
         if name == "all-placed" and not self._scenario.load.replicas:
             self.unknowns.append("all-placed had nothing to check: load.replicas is 0")
-        elif await self._view.until_any(condition, seconds(limit, name)):
+        elif await self._view.until_any(condition, parse_seconds(limit, name)):
             self._held.append(name)
             self._say(f"{name} held {loop.time() - healed:.1f} s after the last heal")
         else:
@@ -196,7 +196,7 @@ class Run:
         if not self._load.acknowledged:
             self.unknowns.append("no write was acknowledged")
         for name, condition in self._conditions(under_load=False).items():
-            limit_s = max(RECHECK_TIMEOUT_S, seconds(self._scenario.expect.eventually[name], name))
+            limit_s = max(RECHECK_TIMEOUT_S, parse_seconds(self._scenario.expect.eventually[name], name))
             if name in self._held and not await self._view.until_any(condition, limit_s):
                 self.failures.append(f"{name} held after the last heal, but not at the end of the run")
 
@@ -214,41 +214,41 @@ class Run:
         return _too_small(self._scenario.cluster, await self._view.roles()) is None
 
 
-def _too_small(wanted: ClusterShape, roles: Roles) -> str | None:
+def _too_small(required: ClusterSize, roles: Roles) -> str | None:
     """Return a message if the cluster is too small for the scenario, otherwise None."""
-    if len(roles.replicas) >= wanted.replicas and len(roles.agents) >= wanted.agents:
+    if len(roles.replicas) >= required.replicas and len(roles.agents) >= required.agents:
         return None
     return (
-        f"the scenario needs {wanted.replicas} replicas and {wanted.agents} agents (see its [cluster] table), "
+        f"the scenario needs {required.replicas} replicas and {required.agents} agents (see its [cluster] table), "
         f"but this cluster has {len(roles.replicas)} and {len(roles.agents)}"
     )
 
 
-def judge(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
+def evaluate_run(scenario: Scenario, trace: Trace, run: Run, where: str) -> RunResult:
     """Compute the result of a finished run. `where` is the location of its trace."""
     checked = check_trace(trace)
-    numbers = metrics(trace, run.id)
+    measured = metrics(trace, run.id)
     reached = sometimes(trace, run.id)
-    failed = [*run.failures, *_broken(checked), *_over_budget(scenario, numbers)]
-    unclear = [
+    failed = [*run.failures, *_violations(checked), *_over_budget(scenario, measured)]
+    inconclusive = [
         *run.unknowns,
         *_undecided(scenario, checked),
-        *_unmeasured(scenario, numbers),
+        *_unmeasured(scenario, measured),
         *_missed(scenario, reached),
     ]
-    verdict = "fail" if failed else "unknown" if unclear else "pass"
+    verdict = "fail" if failed else "unknown" if inconclusive else "pass"
     return RunResult(
         scenario=scenario.name,
         verdict=verdict,
-        reasons=(*failed, *unclear),
+        reasons=(*failed, *inconclusive),
         invariants=checked.invariants,
         sometimes=reached,
-        metrics=numbers,
+        metrics=measured,
         trace=where,
     )
 
 
-def _broken(checked: CheckResult) -> list[str]:
+def _violations(checked: CheckResult) -> list[str]:
     return [f"{finding.name}: {finding.detail}" for finding in checked.violated]
 
 
@@ -260,19 +260,19 @@ def _undecided(scenario: Scenario, checked: CheckResult) -> list[str]:
     ]
 
 
-def _over_budget(scenario: Scenario, numbers: dict[str, int | None]) -> list[str]:
+def _over_budget(scenario: Scenario, measured: dict[str, int | None]) -> list[str]:
     return [
         f"{name} is {value}, over its budget of {limit}"
         for name, limit in scenario.expect.budget.items()
-        if (value := numbers.get(name)) is not None and value > limit
+        if (value := measured.get(name)) is not None and value > limit
     ]
 
 
-def _unmeasured(scenario: Scenario, numbers: dict[str, int | None]) -> list[str]:
+def _unmeasured(scenario: Scenario, measured: dict[str, int | None]) -> list[str]:
     return [
         f"{name} has a budget, but the run produced nothing to measure"
         for name in scenario.expect.budget
-        if numbers.get(name) is None
+        if measured.get(name) is None
     ]
 
 

@@ -19,9 +19,9 @@ from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid, SelectorUnresolved
 
-_WORDS = ("leader", "follower", "followers", "replicas", "minority", "majority", "rest")
+_KEYWORDS = ("leader", "follower", "followers", "replicas", "minority", "majority", "rest")
 _NAMED = re.compile(r"(replica|agent):([a-z][a-z0-9-]{0,30}|[1-9][0-9]{0,3}|\*)")
-_MORE = re.compile(r"[1-9]")
+_FOLLOWER_COUNT = re.compile(r"[1-9]")
 
 
 class Roles(Struct, frozen=True):
@@ -40,11 +40,11 @@ class Roles(Struct, frozen=True):
 def check_selector(selector: str, where: str) -> None:
     """Raise ScenarioInvalid unless the selector is well formed."""
     for number, part in enumerate(selector.split("+")):
-        if part in _WORDS or _NAMED.fullmatch(part) or (number and _MORE.fullmatch(part)):
+        if part in _KEYWORDS or _NAMED.fullmatch(part) or (number and _FOLLOWER_COUNT.fullmatch(part)):
             continue
         raise ScenarioInvalid(
             f"{where}: {selector!r} is not a valid selector",
-            hint=f"use {', '.join(_WORDS)}, replica:ID, agent:ID, agent:*, or leader+1",
+            hint=f"use {', '.join(_KEYWORDS)}, replica:ID, agent:ID, agent:*, or leader+1",
         )
 
 
@@ -55,7 +55,7 @@ def check_named(selector: str, roles: Roles) -> None:
             _named(named.group(1), named.group(2), roles)
 
 
-def resolve(selector: str, roles: Roles, dice: Random, *, taken: Sequence[str] = ()) -> tuple[str, ...]:
+def resolve(selector: str, roles: Roles, rng: Random, *, taken: Sequence[str] = ()) -> tuple[str, ...]:
     """Return the nodes that a selector currently matches.
 
     Args:
@@ -69,18 +69,18 @@ def resolve(selector: str, roles: Roles, dice: Random, *, taken: Sequence[str] =
     """
     found: list[str] = []
     for part in selector.split("+"):
-        found += [node for node in _part(part, roles, dice, found, taken) if node not in found]
+        found += [node for node in _part(part, roles, rng, found, taken) if node not in found]
     if not found:
         raise SelectorUnresolved(f"{selector!r} matches no node", hint="check the cluster's leader and nodes")
     return tuple(found)
 
 
-def _part(part: str, roles: Roles, dice: Random, found: Sequence[str], taken: Sequence[str]) -> Sequence[str]:
-    if _MORE.fullmatch(part):
+def _part(part: str, roles: Roles, rng: Random, found: Sequence[str], taken: Sequence[str]) -> Sequence[str]:
+    if _FOLLOWER_COUNT.fullmatch(part):
         others = [node for node in roles.followers if node not in found]
         if len(others) < int(part):
             raise SelectorUnresolved(f"there are fewer than {part} other followers")
-        return dice.sample(others, int(part))
+        return rng.sample(others, int(part))
     named = _NAMED.fullmatch(part)
     if named is not None:
         return _named(named.group(1), named.group(2), roles)
@@ -88,7 +88,7 @@ def _part(part: str, roles: Roles, dice: Random, found: Sequence[str], taken: Se
         raise SelectorUnresolved("there is no leader now")
     leader = roles.leader or ""
     minority = [leader, *roles.followers[: max(0, (len(roles.replicas) - 1) // 2 - 1)]]
-    meanings: dict[str, Sequence[str]] = {
+    nodes_by_keyword: dict[str, Sequence[str]] = {
         "leader": (leader,),
         "followers": roles.followers,
         "replicas": roles.replicas,
@@ -97,8 +97,8 @@ def _part(part: str, roles: Roles, dice: Random, found: Sequence[str], taken: Se
         "rest": [node for node in roles.replicas if node not in taken],
     }
     if part == "follower":
-        return [dice.choice(roles.followers)] if roles.followers else []
-    return meanings[part]
+        return [rng.choice(roles.followers)] if roles.followers else []
+    return nodes_by_keyword[part]
 
 
 def _named(kind: str, name: str, roles: Roles) -> Sequence[str]:
@@ -114,13 +114,13 @@ def _named(kind: str, name: str, roles: Roles) -> Sequence[str]:
     return (name,)
 
 
-def resolve_groups(groups: Sequence[str], roles: Roles, dice: Random) -> list[tuple[str, ...]]:
+def resolve_groups(groups: Sequence[str], roles: Roles, rng: Random) -> list[tuple[str, ...]]:
     """Resolve the groups of a partition, ``rest`` last. Raise SelectorUnresolved if they overlap."""
     resolved: dict[int, tuple[str, ...]] = {}
     order = sorted(range(len(groups)), key=lambda number: "rest" in groups[number].split("+"))
     for number in order:
         taken = [node for nodes in resolved.values() for node in nodes]
-        resolved[number] = resolve(groups[number], roles, dice, taken=taken)
+        resolved[number] = resolve(groups[number], roles, rng, taken=taken)
     seen: dict[str, int] = {}
     for number, nodes in resolved.items():
         for node in nodes:

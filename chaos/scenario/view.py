@@ -10,11 +10,11 @@ from typing import Any
 from chaos.scenario.backend import Api
 from chaos.scenario.selectors import Roles
 
-ASK_TIMEOUT_S = 3.0
+REQUEST_TIMEOUT_S = 3.0
 POLL_S = 0.1
 
 
-class View:
+class StatusReader:
     """Read cluster status from whichever replica responds."""
 
     def __init__(self, api: Api) -> None:
@@ -24,11 +24,11 @@ class View:
         """Return the document from the first replica that serves it, or None."""
         for name in [replica] if replica is not None else self._api.replicas:
             try:
-                answer = await self._api.ask(name, path, timeout_s=ASK_TIMEOUT_S)
+                result = await self._api.request(name, path, timeout_s=REQUEST_TIMEOUT_S)
             except ConnectionError:
                 continue
-            if answer.status == 200:
-                return answer.document if isinstance(answer.document, dict) else None
+            if result.status == 200:
+                return result.document if isinstance(result.document, dict) else None
         return None
 
     async def status(self) -> dict[str, Any] | None:
@@ -48,17 +48,17 @@ class View:
         leader = status.get("leader") if status.get("available") else None
         return Roles(leader, self._api.replicas, tuple(sorted(agents)))
 
-    async def led(self) -> dict[str, Any] | None:
+    async def status_with_leader(self) -> dict[str, Any] | None:
         """Return the status if the cluster has a leader and a quorum, otherwise None."""
         status = await self.status()
         return status if status is not None and status.get("available") and status.get("leader") else None
 
     async def steady(self) -> dict[str, Any] | None:
         """Return the status if the cluster has a leader and every replica responds, otherwise None."""
-        status = await self.led()
+        status = await self.status_with_leader()
         if status is None:
             return None
-        return status if all(row.get("role") in _ANSWERING for row in status.get("replicas", ())) else None
+        return status if all(row.get("role") in _RESPONSIVE_ROLES for row in status.get("replicas", ())) else None
 
     async def confirms_leader(self, replica: str) -> bool:
         """Whether the replica serves a linearizable read, which takes a leader that a majority follows."""
@@ -82,7 +82,7 @@ class View:
     async def placed(self, replica: str, jobs: Set[str]) -> bool:
         """Whether there are jobs and none of them has a pending allocation."""
         found = await self.get("/v1/jobs", replica=replica) if jobs else None
-        return found is not None and not any(job["job"] in jobs and _waits(job) for job in found["jobs"])
+        return found is not None and not any(job["job"] in jobs and _has_pending(job) for job in found["jobs"])
 
     async def exited(self, jobs: Set[str]) -> bool:
         """Whether every allocation of these jobs has exited."""
@@ -99,10 +99,10 @@ class View:
         return any(poll.result() for poll in done)
 
 
-_ANSWERING = ("leader", "follower", "candidate", "pre-candidate")
+_RESPONSIVE_ROLES = ("leader", "follower", "candidate", "pre-candidate")
 
 
-def _waits(job: dict[str, Any]) -> bool:
+def _has_pending(job: dict[str, Any]) -> bool:
     counts = job.get("counts", {})
     return bool(job.get("replicas")) and counts.get("waiting", 0) > counts.get("backing_off", 0)
 
@@ -112,8 +112,8 @@ async def until(condition: Callable[[], Awaitable[Any]], timeout_s: float) -> An
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                if answer := await condition():
-                    return answer
+                if result := await condition():
+                    return result
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         return None

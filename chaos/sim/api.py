@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from chaos.scenario.backend import Answer, NotSent, Unanswered
+from chaos.scenario.backend import ApiResponse, NotSent, NoResponse
 from cluster.network import Client, DialFailed
 
 
@@ -23,21 +23,21 @@ class SimApi:
         self._client = client
         self._addresses = addresses
         self._headers = {"Authorization": f"Bearer {token}"}
-        self._with_body = {**self._headers, "Content-Type": "application/json"}
+        self._json_headers = {**self._headers, "Content-Type": "application/json"}
         self.replicas = tuple(sorted(addresses))
 
-    async def ask(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> Answer:
+    async def request(self, replica: str, path: str, *, body: Any = None, timeout_s: float) -> ApiResponse:
         """Send a GET request, or a POST if there is a body."""
         method = "GET" if body is None else "POST"
         data = None if body is None else msgspec.json.encode(body)
-        headers = self._headers if data is None else self._with_body
+        headers = self._headers if data is None else self._json_headers
         try:
             async with asyncio.timeout(timeout_s):
                 answer = await self._client.call(self._addresses[replica], method, path, headers=headers, body=data)
-            return Answer(answer.status, msgspec.json.decode(answer.body) if answer.body else None)
+            return ApiResponse(answer.status, msgspec.json.decode(answer.body) if answer.body else None)
         except DialFailed:
             raise NotSent("unreachable") from None
         except TimeoutError:
-            raise Unanswered("timeout") from None
+            raise NoResponse("timeout") from None
         except (ConnectionError, msgspec.DecodeError) as error:
-            raise Unanswered(type(error).__name__) from None
+            raise NoResponse(type(error).__name__) from None

@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
-from agents.sandboxer.cgroups.base import Backend, Limits
+from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 
 if TYPE_CHECKING:
     from chaos.sim.kernel import Kernel
 
-HOME: Final = "/sim"
+CGROUP_ROOT: Final = "/sim"
 CPU_SHARE: Final = 10
 """A simulated workload uses 1/CPU_SHARE of a CPU."""
 
@@ -31,30 +31,30 @@ class Supervisor(Protocol):
 
 
 @dataclass(slots=True)
-class Group:
+class Cgroup:
     """One cgroup."""
 
     limits: Limits
     identity: bytes
-    made_ns: int
+    created_ns: int
     oom_kills: int = 0
     watchers: list[Callable[[], None]] = field(default_factory=list)
     """Callbacks for OOM kills."""
 
 
-class Groups(Backend):
+class SimCgroups(CgroupBackend):
     """The cgroup tree of one boot. Implements the sandboxer's cgroup backend and survives sandboxer restarts."""
 
     kind = "cgroup-sim"
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
-        self._groups: dict[str, Group] = {}
+        self._groups: dict[str, Cgroup] = {}
         self._lease: bytes | None = None
-        self.holder: Supervisor | None = None
+        self.supervisor: Supervisor | None = None
         """The sandboxer that currently manages these cgroups."""
 
-    def group(self, name: str) -> Group | None:
+    def group(self, name: str) -> Cgroup | None:
         """Return the cgroup with this name, if any."""
         return self._groups.get(name)
 
@@ -73,7 +73,7 @@ class Groups(Backend):
         """Create a cgroup with its limits and identity attribute."""
         if name in self._groups:
             raise FileExistsError(17, "the group exists", name)
-        self._groups[name] = Group(limits, identity, self._kernel.timers.now_ns())
+        self._groups[name] = Cgroup(limits, identity, self._kernel.timers.now_ns())
 
     def join_fds(self, name: str) -> list[int]:
         """Return no descriptors: the simulated spawner derives the cgroup from the launch plan."""
@@ -94,14 +94,14 @@ class Groups(Backend):
 
     def members(self, name: str) -> list[int]:
         """Return the PIDs in a cgroup."""
-        if self.holder is not None:
-            self.holder.sync_from_kernel()
+        if self.supervisor is not None:
+            self.supervisor.sync_from_kernel()
         return [process.pid for process in self._kernel.members(name)] if name in self._groups else []
 
     def kill(self, name: str) -> None:
         """Kill every process in a cgroup."""
-        if self.holder is not None:
-            self.holder.sync_to_kernel()
+        if self.supervisor is not None:
+            self.supervisor.sync_to_kernel()
         self._kernel.kill_group(name)
 
     def usage(self, name: str) -> tuple[int, int, int]:
@@ -109,8 +109,8 @@ class Groups(Backend):
         group = self._groups.get(name)
         if group is None:
             return 0, 0, 0
-        lived_ns = self._kernel.timers.now_ns() - group.made_ns
-        return lived_ns // CPU_SHARE, group.limits.memory_bytes // 2, len(self.members(name))
+        age_ns = self._kernel.timers.now_ns() - group.created_ns
+        return age_ns // CPU_SHARE, group.limits.memory_bytes // 2, len(self.members(name))
 
     def oom_kills(self, name: str) -> int:
         """Return the number of OOM kills in a cgroup."""
@@ -119,7 +119,7 @@ class Groups(Backend):
 
     def watch_oom(self, name: str) -> int:
         """Return a descriptor that becomes readable on an OOM kill, or -1."""
-        return -1 if self.holder is None else self.holder.watch_oom(name)
+        return -1 if self.supervisor is None else self.supervisor.watch_oom(name)
 
     def remove(self, name: str) -> bool:
         """Remove a cgroup. Return False if it still has processes."""
@@ -137,16 +137,16 @@ class Groups(Backend):
 
     def path(self, name: str) -> str:
         """Return the path of a cgroup."""
-        return f"{HOME}/{name}"
+        return f"{CGROUP_ROOT}/{name}"
 
-    def home(self) -> str:
+    def tree_path(self) -> str:
         """Return the path of the tree's root."""
-        return HOME
+        return CGROUP_ROOT
 
-    def keep_lease(self, lease: bytes) -> None:
+    def save_lease(self, lease: bytes) -> None:
         """Store the node's lease on the tree."""
         self._lease = lease
 
-    def kept_lease(self) -> bytes | None:
+    def load_lease(self) -> bytes | None:
         """Return the stored lease, if any."""
         return self._lease

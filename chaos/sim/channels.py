@@ -6,16 +6,16 @@ from typing import Final
 
 from msgspec import Struct
 
-from chaos.sim.messages import MessageEnd
-from cluster.network import BROKEN, NORMAL, Answer, ChannelClosed
+from chaos.sim.messages import MessageEndpoint
+from cluster.network import BROKEN, NORMAL, Response, ChannelClosed
 from raft.errors import ProtocolViolation
 
-OPENED: Final = Answer(101)
+UPGRADED: Final = Response(101)
 HEAD_BYTES: Final = 300
 """Size charged for request or response headers on a throttled link."""
 
 
-class Asked(Struct, frozen=True):
+class WireRequest(Struct, frozen=True):
     """A client's first message: an HTTP request or a WebSocket upgrade. Header names are in lower case."""
 
     method: str
@@ -25,14 +25,14 @@ class Asked(Struct, frozen=True):
     upgrade: bool = False
 
 
-class Begun(Struct, frozen=True):
+class StreamHead(Struct, frozen=True):
     """The head of a streamed response. Chunks follow, and an empty chunk ends the body."""
 
     media: str
     headers: Mapping[str, str]
 
 
-def lowered(headers: Mapping[str, str]) -> dict[str, str]:
+def lowercase_headers(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the headers with lower-case names."""
     return {name.lower(): value for name, value in headers.items()}
 
@@ -42,7 +42,7 @@ class DirectChannel:
 
     __slots__ = ("_close_s", "_closing", "_end", "_frame_bytes_max")
 
-    def __init__(self, end: MessageEnd, frame_bytes_max: int, close_s: float) -> None:
+    def __init__(self, end: MessageEndpoint, frame_bytes_max: int, close_s: float) -> None:
         self._end = end
         self._frame_bytes_max = frame_bytes_max
         self._close_s = close_s
@@ -67,7 +67,7 @@ class DirectChannel:
             if self._closing:
                 raise ChannelClosed(NORMAL, "closed by this side")
             if end.ended:
-                raise self._end_of(end)
+                raise self._closed_error(end)
             await end.wait()
         data: bytes = end.take()
         if len(data) > self._frame_bytes_max:
@@ -83,7 +83,7 @@ class DirectChannel:
         end.finish((NORMAL, reason[:100]))
         try:
             async with asyncio.timeout(self._close_s):
-                await end.dismiss()
+                await end.interrupt_reader()
                 while not end.ended:
                     if end.inbox:
                         end.take()
@@ -101,7 +101,7 @@ class DirectChannel:
         """Abort the connection. There are no resources to wait for."""
         self._end.abort(lingers=False)
 
-    def _end_of(self, end: MessageEnd) -> ChannelClosed:
+    def _closed_error(self, end: MessageEndpoint) -> ChannelClosed:
         """Close this end, acknowledging an orderly close, and return the error to raise."""
         if end.error is None and end.close_code is not None:
             code, reason = end.close_code

@@ -15,17 +15,17 @@ from typing import Any, Final
 import msgspec
 import structlog
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from chaos.sim.effects import EffectStore
 from chaos.sim.handles import SimHandle
-from chaos.sim.host import Process, ProcessHost, SimHost
-from chaos.sim.journal import DIRECTORY as JOURNAL
+from chaos.sim.host import SimProcess, ProcessHost, SimHost
+from chaos.sim.journal import SANDBOXER_DIRECTORY as JOURNAL
 from chaos.sim.links import MS, US, Impairment
 from chaos.sim.node import SimNode
-from chaos.sim.processes import Traits, Workload
+from chaos.sim.processes import KernelFeatures, Workload
 from chaos.sim.swarm.configs import DATA, agent_settings, replica_config
-from chaos.sim.swarm.profile import MachineShape, Profile
-from chaos.sim.syscalls import STEPS
+from chaos.sim.swarm.profile import MachineProfile, Profile
+from chaos.sim.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from cluster.trace import Tracer
 from raft.effects import Role
@@ -38,7 +38,7 @@ ROT_BYTES_MIN: Final = 4_096
 """Smaller logs are not corrupted: damage to their only frame would look like a torn write."""
 
 
-class Ended:
+class UnexpectedExit:
     """A process that exited although no fault explains it."""
 
     def __init__(self, machine: str, error: BaseException | None) -> None:
@@ -46,7 +46,7 @@ class Ended:
         self.error = error
 
     def __str__(self) -> str:
-        return f"{self.machine} exited unexpectedly: {', '.join(map(_located, _leaves(self.error))) or 'no error'}"
+        return f"{self.machine} exited unexpectedly: {', '.join(map(_format_error, _leaves(self.error))) or 'no error'}"
 
 
 class SimCluster:
@@ -67,47 +67,47 @@ class SimCluster:
         self.profile = profile
         self.replicas = profile.replica_names
         self.agents = profile.agent_names
-        self.ended: list[Ended] = []
+        self.unexpected_exits: list[UnexpectedExit] = []
         self.removable: list[str] = []
         self._live: dict[str, Replica] = {}
-        self._processes: dict[str, Process] = {}
+        self._processes: dict[str, SimProcess] = {}
         self._disk_failed: set[str] = set()
         self._restarts: dict[str, SimHandle] = {}
         """Scheduled restarts of replicas that exited after a disk fault."""
-        self._gone: dict[str, None] = {}
+        self._retired: dict[str, None] = {}
         """Machines that were powered off permanently."""
-        self._told: dict[str, bool] = {}
+        self._stopping: dict[str, bool] = {}
         """Replicas that are shutting down gracefully, and whether to restart each one afterwards."""
         self._rates = {shape.name: shape.clock.rate_ppm for shape in (*profile.replicas, *profile.agents)}
-        self._dice = world.stream("cluster")
+        self._rng = world.stream("cluster")
         self.store = EffectStore(trace)
         for shape in profile.replicas:
             self._add(shape)
         self.nodes = {shape.name: self._add_node(shape) for shape in profile.agents}
 
-    def _add_node(self, shape: MachineShape) -> SimNode:
-        traits = Traits(pidfd_exit_info=self._dice.random() < 0.5, oom_groups=self._dice.random() < 0.5)
+    def _add_node(self, shape: MachineProfile) -> SimNode:
+        traits = KernelFeatures(pidfd_exit_info=self._rng.random() < 0.5, oom_groups=self._rng.random() < 0.5)
         return SimNode(self._add(shape), agent_settings(self.profile, shape.name), self.store, traits=traits)
 
-    def _add(self, shape: MachineShape) -> SimHost:
+    def _add(self, shape: MachineProfile) -> SimHost:
         return self.world.host(
             shape.name,
             wall_offset_ns=shape.clock.offset_ms * MS,
             rate_ppm=shape.clock.rate_ppm,
-            sync_ns=(shape.sync_us.least * US, shape.sync_us.most * US),
+            sync_ns=(shape.sync_us.low * US, shape.sync_us.high * US),
             torn=shape.torn,
         )
 
-    def arrive(self, name: str) -> None:
+    def add_replica(self, name: str) -> None:
         """Add a machine like the first replica's, and start a replica on it that joins the cluster."""
         self.removable.append(name)
         self._add(msgspec.structs.replace(self.profile.replicas[0], name=name))
         self.boot(name)
 
-    def depart(self, name: str) -> None:
+    def retire(self, name: str) -> None:
         """Power a machine off permanently."""
         self.power_off(name)
-        self._gone[name] = None
+        self._retired[name] = None
 
     def start(self) -> None:
         """Boot every machine."""
@@ -124,13 +124,15 @@ class SimCluster:
     def is_contested(self) -> bool:
         """Return whether a candidate is campaigning in a higher term than the current leader's."""
         cores = [one.driver.core for _, one in self._running()]
-        led = max([core.term for core in cores if core.role is Role.LEADER], default=None)
-        return led is not None and any(core.role is Role.CANDIDATE and core.term > led for core in cores)
+        leader_term = max([core.term for core in cores if core.role is Role.LEADER], default=None)
+        return leader_term is not None and any(
+            core.role is Role.CANDIDATE and core.term > leader_term for core in cores
+        )
 
-    def views(self, names: Iterable[str]) -> list[_View]:
+    def views(self, names: Iterable[str]) -> list[RunningReplica]:
         """Return views of those named replicas that are running."""
         wanted = set(names)
-        return [_View(name, replica) for name, replica in self._running() if name in wanted]
+        return [RunningReplica(name, replica) for name, replica in self._running() if name in wanted]
 
     def processes(self) -> Mapping[str, Mapping[tuple[str, int], Workload]]:
         """Return the workloads on each node according to its simulated kernel."""
@@ -140,12 +142,12 @@ class SimCluster:
         """Return each agent's configured CPU capacity."""
         return {name: node.settings.cpu_millicores or 0 for name, node in self.nodes.items()}
 
-    def equip(self, name: str, millicores: int) -> None:
+    def set_cpu_capacity(self, name: str, millicores: int) -> None:
         """Set the CPU capacity that the node's agent reports after its next start."""
         node = self.nodes[name]
         node.settings = msgspec.structs.replace(node.settings, cpu_millicores=millicores)
 
-    def process(self, name: str) -> Process | None:
+    def process(self, name: str) -> SimProcess | None:
         """Return the latest replica or agent process of a machine, if any."""
         return self.nodes[name].agent if name in self.nodes else self._processes.get(name)
 
@@ -164,20 +166,20 @@ class SimCluster:
 
     def boot(self, name: str) -> None:
         """Power a machine on and start its process if it is not running. Retired machines stay off."""
-        if name in self._gone:
+        if name in self._retired:
             return
         if name in self.nodes:
             self.nodes[name].start()
             return
         host = self._host(name)
         host.power_on()
-        if name in self._told and self._alive(name):
-            self._told[name] = True
+        if name in self._stopping and self._alive(name):
+            self._stopping[name] = True
         elif not self._alive(name):
-            self._told.pop(name, None)
+            self._stopping.pop(name, None)
             self._live.pop(name, None)
             process = self._processes[name] = host.spawn("replica", self._replica_main(name))
-            process.exited.add_done_callback(lambda done: self._exited(name, done))
+            process.exited.add_done_callback(lambda done: self._on_exit(name, done))
 
     def crash(self, name: str, process: str = "") -> None:
         """SIGKILL a machine's replica or agent, or the named process. Does nothing if it is not running."""
@@ -186,19 +188,19 @@ class SimCluster:
         elif self._alive(name):
             self._processes[name].crash()
         else:
-            self._stay_down(name)
+            self._cancel_restart(name)
 
-    def tear(self, name: str, step: int) -> None:
+    def crash_sandboxer_at(self, name: str, step: int) -> None:
         """Kill a node's sandboxer at its next crash point of this index, if it is running."""
-        self.nodes[name].crash_sandboxer_at(STEPS[step])
+        self.nodes[name].crash_sandboxer_at(CRASH_POINTS[step])
 
     def stop(self, name: str) -> None:
         """Ask a replica to shut down gracefully, without waiting for it."""
         if self._alive(name) and name in self._live:
-            self._told.setdefault(name, False)
+            self._stopping.setdefault(name, False)
             self._live[name].stop("told to end")
         else:
-            self._stay_down(name)
+            self._cancel_restart(name)
 
     def stop_agent(self, name: str) -> None:
         """Ask a node's agent to shut down gracefully."""
@@ -228,28 +230,28 @@ class SimCluster:
 
         return main
 
-    def _exited(self, name: str, done: asyncio.Future[Any]) -> None:
+    def _on_exit(self, name: str, done: asyncio.Future[Any]) -> None:
         """Handle a replica's exit. Restart it after a disk fault, as a service manager would. A killed one waits for
         `boot`.
         """
         error = done.exception()
-        if name in self._told:
-            if self._told.pop(name) and self._host(name).powered:
+        if name in self._stopping:
+            if self._stopping.pop(name) and self._host(name).powered:
                 self.boot(name)
             return
         if error is None or (name in self.removable and all(isinstance(leaf, Removed) for leaf in _leaves(error))):
             return
-        if not (name in self._disk_failed and _of_disk(error)):
-            self.ended.append(Ended(name, error))
+        if not (name in self._disk_failed and _is_disk_error(error)):
+            self.unexpected_exits.append(UnexpectedExit(name, error))
         elif self._host(name).powered:
-            self._restarts[name] = self.world.loop.call_later(RESTART_S, self._again, name)
+            self._restarts[name] = self.world.loop.call_later(RESTART_S, self._restart, name)
 
-    def _stay_down(self, name: str) -> None:
+    def _cancel_restart(self, name: str) -> None:
         """Cancel a scheduled restart, so that the replica stays down until `boot`."""
         if (restart := self._restarts.pop(name, None)) is not None:
             restart.cancel()
 
-    def _again(self, name: str) -> None:
+    def _restart(self, name: str) -> None:
         if self._host(name).powered and not self._alive(name):
             self.boot(name)
 
@@ -277,10 +279,10 @@ class SimCluster:
             return
         self._host(name).disks.wipe(DATA)
 
-    def rot(self, name: str) -> bool:
+    def corrupt_log_of(self, name: str) -> bool:
         """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
         disks = self._host(name).disks
-        return DATA in disks.names() and rot_log(disks.handle(DATA), self._dice)
+        return DATA in disks.names() and corrupt_log(disks.handle(DATA), self._rng)
 
     def disk_fault(self, name: str, kind: str, amount: int) -> None:
         """Start a disk fault. `amount` is the extra latency in milliseconds for ``slow-disk``."""
@@ -294,10 +296,10 @@ class SimCluster:
                 self._disk_failed.add(name)
                 host.disks.fill()
             case "failing-journal" if JOURNAL in host.disks.names():
-                host.disks.fail(JOURNAL, "write" if self._dice.random() < 0.5 else "sync")
+                host.disks.fail(JOURNAL, "write" if self._rng.random() < 0.5 else "sync")
             case "failing-disk" if DATA in host.disks.names():
                 self._disk_failed.add(name)
-                host.disks.fail(DATA, "write" if self._dice.random() < 0.5 else "sync")
+                host.disks.fail(DATA, "write" if self._rng.random() < 0.5 else "sync")
 
     def disk_heal(self, name: str, kind: str) -> None:
         """End a disk fault."""
@@ -324,7 +326,7 @@ class SimCluster:
         return self.world.hosts[name]
 
 
-class _View:
+class RunningReplica:
     """A read-only view of one running replica, for the fuzzer's oracles."""
 
     def __init__(self, name: str, replica: Replica) -> None:
@@ -343,7 +345,7 @@ class _View:
         return self.state.freeze().digest()
 
 
-def rot_log(disk: ForgettingDisk, dice: Random) -> bool:
+def corrupt_log(disk: FaultyDisk, rng: Random) -> bool:
     """Flip one synced bit in the first quarter of the oldest log segment.
 
     This avoids the last frame, because recovery treats a damaged last frame as a torn write.
@@ -353,17 +355,17 @@ def rot_log(disk: ForgettingDisk, dice: Random) -> bool:
             continue
         filled = len(disk.durable(name).rstrip(b"\0"))
         if filled >= ROT_BYTES_MIN:
-            disk.rot(name, dice.randrange(filled // 4), 1 << dice.randrange(8))
+            disk.rot(name, rng.randrange(filled // 4), 1 << rng.randrange(8))
             return True
     return False
 
 
-def _of_disk(error: BaseException) -> bool:
+def _is_disk_error(error: BaseException) -> bool:
     """Return whether the error was caused by the disk."""
     return all(isinstance(leaf, OSError | StoreError | DiskFull) for leaf in _leaves(error))
 
 
-def _located(error: BaseException) -> str:
+def _format_error(error: BaseException) -> str:
     """Format an error with its three innermost stack frames."""
     calls = [f"{frame.f_code.co_qualname}:{line}" for frame, line in traceback.walk_tb(error.__traceback__)]
     return f"{type(error).__name__}: {error} (in {' > '.join(calls[-3:])})"

@@ -6,7 +6,7 @@ from typing import Final
 
 from chaos.sim.processes import Process
 
-FIRST: Final = 3
+FIRST_FD: Final = 3
 Callback = Callable[[], None]
 
 
@@ -15,21 +15,21 @@ class Descriptor:
     """An open file descriptor: a pidfd, a pipe or an event."""
 
     process: Process | None = None
-    said: bytearray = field(default_factory=bytearray)
+    buffer: bytearray = field(default_factory=bytearray)
     pending: bool = False
     """Whether it is readable: data has arrived, or the other end was closed."""
-    ended: bool = False
+    eof: bool = False
     """The other end of the pipe was closed."""
     readable: Callback | None = None
 
 
-class Descriptors:
+class DescriptorTable:
     """The descriptor table of one process. `defer` schedules a callback in that process."""
 
     def __init__(self, defer: Callable[[Callback], None]) -> None:
         self._defer = defer
         self._open: dict[int, Descriptor] = {}
-        self._next = FIRST
+        self._next = FIRST_FD
 
     def add(self, descriptor: Descriptor) -> int:
         """Add a descriptor and return its number."""
@@ -37,7 +37,7 @@ class Descriptors:
         self._open[fd] = descriptor
         return fd
 
-    def of(self, fd: int) -> Descriptor:
+    def get(self, fd: int) -> Descriptor:
         """Look up `fd`. Raises KeyError if it is closed."""
         return self._open[fd]
 
@@ -70,25 +70,25 @@ class Descriptors:
         if fd in self._open:
             self._open[fd].readable = None
 
-    def pend(self, fd: int, descriptor: Descriptor) -> None:
+    def mark_readable(self, fd: int, descriptor: Descriptor) -> None:
         """Mark a descriptor as readable."""
         descriptor.pending = True
         if self._open.get(fd) is descriptor and descriptor.readable is not None:
             self._ready(fd, descriptor)
 
-    def say(self, fd: int, data: bytes) -> None:
+    def feed(self, fd: int, data: bytes) -> None:
         """Append data for the process to read."""
         descriptor = self._open.get(fd)
         if descriptor is not None:
-            descriptor.said += data
-            self.pend(fd, descriptor)
+            descriptor.buffer += data
+            self.mark_readable(fd, descriptor)
 
-    def hang_up(self, fd: int) -> None:
+    def feed_eof(self, fd: int) -> None:
         """Signal that the other end of the pipe was closed."""
         descriptor = self._open.get(fd)
         if descriptor is not None:
-            descriptor.ended = True
-            self.pend(fd, descriptor)
+            descriptor.eof = True
+            self.mark_readable(fd, descriptor)
 
     def _ready(self, fd: int, descriptor: Descriptor) -> None:
         self._defer(lambda: self._call_back(fd, descriptor))

@@ -11,19 +11,19 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from chaos.sim.channels import HEAD_BYTES, OPENED, Asked, Begun, DirectChannel, lowered
-from chaos.sim.direct_server import DirectListening
-from chaos.sim.messages import MessageEnd, dial
-from chaos.sim.net import Network
+from chaos.sim.channels import HEAD_BYTES, UPGRADED, WireRequest, StreamHead, DirectChannel, lowercase_headers
+from chaos.sim.direct_server import DirectServer
+from chaos.sim.messages import MessageEndpoint, dial
+from chaos.sim.net import SimNetwork
 from cluster.errors import PortInUse
-from cluster.network import Answer, Application, DialFailed, DialRefused, ListenLimits, OnKnock
+from cluster.network import Response, Application, DialFailed, DialRefused, ListenLimits, UpgradeHandler
 from cluster.sockets import split_address
 
 
 class DirectClient:
     """The outgoing connections of one process. Implements the `Client` protocol."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: SimNetwork) -> None:
         self._network = network
 
     async def dial(
@@ -32,38 +32,38 @@ class DirectClient:
         """Open a WebSocket; raises DialRefused or DialFailed."""
         end = await self._connect(address)
         try:
-            end.send(Asked("GET", path, lowered(headers), upgrade=True), HEAD_BYTES)
-            answer: Answer = await end.receive()
+            end.send(WireRequest("GET", path, lowercase_headers(headers), upgrade=True), HEAD_BYTES)
+            response: Response = await end.receive()
         except EOFError:
             raise DialFailed("ServerDisconnectedError") from None
         except TimeoutError:
             raise
         except OSError as error:
-            raise DialFailed(_words(error)) from None
+            raise DialFailed(_reason(error)) from None
         except asyncio.CancelledError:
             end.abort()
             raise
-        if answer is not OPENED:
+        if response is not UPGRADED:
             end.close()
-            raise DialRefused(answer.status, answer.headers)
+            raise DialRefused(response.status, response.headers)
         return DirectChannel(end, frame_bytes_max, close_s)
 
     async def call(
         self, address: str, method: str, target: str, *, headers: Mapping[str, str], body: bytes | None = None
-    ) -> Answer:
+    ) -> Response:
         """Make one request; raises DialFailed or another ConnectionError."""
         end = await self._connect(address)
         media = {"content-type": "application/json"} if body is not None else {}
         try:
-            asked = Asked(method, target, {**lowered(headers), **media}, body or b"")
-            end.send(asked, HEAD_BYTES + len(asked.body))
-            return await _whole(end)
+            request = WireRequest(method, target, {**lowercase_headers(headers), **media}, body or b"")
+            end.send(request, HEAD_BYTES + len(request.body))
+            return await _read_response(end)
         except EOFError:
             raise ConnectionError("ServerDisconnectedError") from None
         except TimeoutError:
             raise
         except OSError as error:
-            raise ConnectionError(_words(error)) from None
+            raise ConnectionError(_reason(error)) from None
         except asyncio.CancelledError:
             end.abort()
             raise
@@ -74,15 +74,15 @@ class DirectClient:
         """Send a GET request and yield the chunks of the streamed response. Raises OSError or EOFError."""
         end = await self._connect(address)
         try:
-            end.send(Asked("GET", target, lowered(headers)), HEAD_BYTES)
-            if isinstance(await end.receive(), Answer):
+            end.send(WireRequest("GET", target, lowercase_headers(headers)), HEAD_BYTES)
+            if isinstance(await end.receive(), Response):
                 return  # an error response
-            while piece := await end.receive():
-                yield piece
+            while chunk := await end.receive():
+                yield chunk
         finally:
             end.abort()
 
-    async def _connect(self, address: str) -> MessageEnd:
+    async def _connect(self, address: str) -> MessageEndpoint:
         host, port = split_address(address)
         try:
             return await dial(self._network, host, port)
@@ -90,13 +90,13 @@ class DirectClient:
             raise
         except OSError as error:
             refused = isinstance(error, ConnectionRefusedError)
-            raise DialFailed(_words(error), nobody_listens=refused) from None
+            raise DialFailed(_reason(error), connection_refused=refused) from None
 
 
 class DirectNetwork:
     """One process's access to the network. Implements the cluster's `Network` protocol."""
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: SimNetwork) -> None:
         self._network = network
 
     @asynccontextmanager
@@ -109,13 +109,13 @@ class DirectNetwork:
         address: str,
         *,
         key: str,
-        sockets: Mapping[str, OnKnock] | None = None,
+        sockets: Mapping[str, UpgradeHandler] | None = None,
         api: Application | None = None,
         limits: ListenLimits | None = None,
-    ) -> DirectListening:
+    ) -> DirectServer:
         """Serve a port; raises PortInUse."""
         host, port = split_address(address, key)
-        listening = DirectListening(self._network, host, sockets or {}, api, limits or ListenLimits())
+        listening = DirectServer(self._network, host, sockets or {}, api, limits or ListenLimits())
         try:
             listening.open(port)
         except OSError as error:
@@ -125,17 +125,17 @@ class DirectNetwork:
         return listening
 
 
-async def _whole(end: MessageEnd) -> Answer:
+async def _read_response(end: MessageEndpoint) -> Response:
     """Read a response with its complete body."""
-    first: Answer | Begun = await end.receive()
-    if isinstance(first, Answer):
+    first: Response | StreamHead = await end.receive()
+    if isinstance(first, Response):
         return first
-    pieces: list[bytes] = []
-    while piece := await end.receive():
-        pieces.append(piece)
-    return Answer(200, b"".join(pieces), first.media, first.headers)
+    chunks: list[bytes] = []
+    while chunk := await end.receive():
+        chunks.append(chunk)
+    return Response(200, b"".join(chunks), first.media, first.headers)
 
 
-def _words(error: OSError) -> str:
+def _reason(error: OSError) -> str:
     """Return a short reason, worded as the aiohttp transport words it."""
     return error.strerror.lower() if error.strerror else type(error).__name__

@@ -4,9 +4,9 @@ import errno
 from collections.abc import Callable
 from random import Random
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from chaos.platter import Operation
-from chaos.sim.lives import Life
+from chaos.sim.lives import Incarnation
 
 
 class Disks:
@@ -21,21 +21,21 @@ class Disks:
         self._stream = stream
         self._torn = torn
         self._capacity_bytes: int | None = None
-        self._handles: dict[str, ForgettingDisk] = {}
-        self._open: dict[Life, dict[str, ForgettingDisk]] = {}
+        self._handles: dict[str, FaultyDisk] = {}
+        self._open: dict[Incarnation, dict[str, FaultyDisk]] = {}
 
-    def open(self, directory: str, incarnation: Life) -> ForgettingDisk:
+    def open(self, directory: str, incarnation: Incarnation) -> FaultyDisk:
         """Return a process's handle to a directory, creating the directory if needed."""
-        mine = self._open.setdefault(incarnation, {})
-        handle = mine.get(directory)
+        handles = self._open.setdefault(incarnation, {})
+        handle = handles.get(directory)
         if handle is None:
             last = self._handles.get(directory)
-            handle = ForgettingDisk(self._stream(directory), torn=self._torn) if last is None else last.reopen()
+            handle = FaultyDisk(self._stream(directory), torn=self._torn) if last is None else last.reopen()
             handle.capacity_bytes = self._capacity_bytes
-            mine[directory] = self._handles[directory] = handle
+            handles[directory] = self._handles[directory] = handle
         return handle
 
-    def handle(self, directory: str) -> ForgettingDisk:
+    def handle(self, directory: str) -> FaultyDisk:
         """Return the newest handle to a directory, for inspection and fault injection. Raises KeyError."""
         return self._handles[directory]
 
@@ -43,7 +43,7 @@ class Disks:
         """All directories."""
         return sorted(self._handles)
 
-    def release(self, incarnation: Life) -> None:
+    def release(self, incarnation: Incarnation) -> None:
         """Invalidate the handles of a dead process. No data is lost."""
         for handle in self._open.pop(incarnation, {}).values():
             handle.abandon()
@@ -84,23 +84,23 @@ class Disks:
         handle = self._handles.pop(directory, None)
         if handle is not None:
             handle.kill()
-            for mine in self._open.values():
-                mine.pop(directory, None)
+            for handles in self._open.values():
+                handles.pop(directory, None)
 
-    def rot(self, directory: str, dice: Random, *, suffix: str = "") -> str:
+    def rot(self, directory: str, rng: Random, *, suffix: str = "") -> str:
         """Flip one bit in a random file with this suffix. Return the location, or "" if there is no such file."""
         handle = self._handles[directory]
         sizes = {name: handle.size_of(name) for name in handle.stored() if name.endswith(suffix)}
         names = [name for name, size in sizes.items() if size]
         if not names:
             return ""
-        name = dice.choice(names)
-        offset, mask = dice.randrange(sizes[name]), 1 << dice.randrange(8)
+        name = rng.choice(names)
+        offset, mask = rng.randrange(sizes[name]), 1 << rng.randrange(8)
         handle.rot(name, offset, mask)
         return f"{name}@{offset}^{mask:#04x}"
 
     def _limit(self, capacity_bytes: int | None) -> None:
         self._capacity_bytes = capacity_bytes
-        for mine in self._open.values():
-            for handle in mine.values():
+        for handles in self._open.values():
+            for handle in handles.values():
                 handle.capacity_bytes = capacity_bytes

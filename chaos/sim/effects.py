@@ -13,7 +13,7 @@ Token = tuple[int, int]
 """(cluster generation, log index)"""
 
 
-class Emits(Protocol):
+class Emitter(Protocol):
     """The part of a tracer that is used."""
 
     def emit(self, kind: str, /, **fields: Any) -> object:
@@ -21,7 +21,7 @@ class Emits(Protocol):
         ...
 
 
-def token_of(text: str) -> Token | None:
+def parse_token(text: str) -> Token | None:
     """Parse a ``generation:epoch`` fencing token. Return None if it is malformed."""
     generation, colon, epoch = text.partition(":")
     if not (colon and generation.isdigit() and epoch.isdigit()):
@@ -32,23 +32,23 @@ def token_of(text: str) -> Token | None:
 class EffectStore:
     """The external store, keyed by allocation. Counts accepted and rejected writes."""
 
-    def __init__(self, tracer: Emits) -> None:
+    def __init__(self, tracer: Emitter) -> None:
         self._tracer = tracer
         self._highest: dict[str, Token] = {}
         self.accepted = 0
-        self.refused = 0
+        self.rejected = 0
 
     def write(self, key: str, token: str, node: str, pid: int) -> bool:
         """Attempt a write from process `pid` on `node`, and return whether it was accepted."""
-        mine = token_of(token)
-        seen = self._highest.get(key)
-        accepted = mine is not None and (seen is None or mine >= seen)
+        parsed = parse_token(token)
+        highest = self._highest.get(key)
+        accepted = parsed is not None and (highest is None or parsed >= highest)
         if accepted:
             self.accepted += 1
         else:
-            self.refused += 1
-        if mine is None or not accepted or mine != seen:
+            self.rejected += 1
+        if parsed is None or not accepted or parsed != highest:
             self._tracer.emit("effect", key=key, token=token, accepted=accepted, node=node, pid=pid)
-        if accepted and mine is not None:
-            self._highest[key] = mine
+        if accepted and parsed is not None:
+            self._highest[key] = parsed
         return accepted

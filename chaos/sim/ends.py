@@ -3,14 +3,14 @@ from __future__ import annotations
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from chaos.sim.lives import Life
+from chaos.sim.lives import Incarnation
 from chaos.sim.pipes import FIN, RESET, Pipe
 
 if TYPE_CHECKING:
-    from chaos.sim.net import Network
+    from chaos.sim.net import SimNetwork
 
 
-class EndBase:
+class Endpoint:
     """The kernel's side of a connection endpoint, which outlives its process.
 
     When a process is killed, its written data is still delivered, followed by a FIN, or by a reset if it had unread
@@ -19,8 +19,8 @@ class EndBase:
     Subclasses implement `deliver`, `on_reset` and `unread`.
     """
 
-    net: Network
-    incarnation: Life
+    net: SimNetwork
+    incarnation: Incarnation
     host: Any
     context: Context
     out: Pipe
@@ -43,7 +43,7 @@ class EndBase:
         elif kind == RESET:
             self._reset(ConnectionResetError(104, "Connection reset by peer"))
         elif self.gone:
-            self._late(kind)
+            self._arrive_closed(kind)
         else:
             if kind == FIN:
                 self.fin_received = True
@@ -52,7 +52,7 @@ class EndBase:
     def arrive_halted(self, kind: int, data: Any) -> None:
         """Handle a segment for a dead or paused process."""
         if self.incarnation.dead:
-            self._late(kind)
+            self._arrive_closed(kind)
         else:
             if not self.backlog:
                 self.host.stalled.append(self)
@@ -100,11 +100,11 @@ class EndBase:
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _late(self, kind: int) -> None:
+    def _arrive_closed(self, kind: int) -> None:
         """Handle a segment for a closed or dead endpoint."""
         if kind == FIN:
             self.fin_received = True
-            self._settle()
+            self._release_if_closed()
         elif kind != RESET:
             self.net.send_reset(self)
             self.out.stop()
@@ -119,7 +119,7 @@ class EndBase:
         if not self.incarnation.dead:
             self.on_reset(error)
 
-    def _settle(self) -> None:
+    def _release_if_closed(self) -> None:
         """Release the endpoint once both directions are closed."""
         if self.fin_sent and self.fin_received:
             self.incarnation.sockets.pop(self, None)

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from chaos.sim.lives import LIFE, ROOT, Life
+from chaos.sim.lives import INCARNATION, ROOT, Incarnation
 
-BURIALS_MAX: Final = 100
+CLOSE_ATTEMPTS_MAX: Final = 100
 """A coroutine that awaits this many times in `finally` blocks is left to the garbage collector."""
 
 
@@ -25,7 +25,7 @@ class SimHandle(Struct, eq=False):
     _callback: Any
     _args: Any
     _context: Context
-    incarnation: Life
+    incarnation: Incarnation
     _cancelled: bool = False
 
     def cancel(self) -> None:
@@ -51,7 +51,7 @@ class SimHandle(Struct, eq=False):
         return f"<{type(self).__name__} {self._callback!r} of {self.incarnation.name}>"
 
 
-class Numbers:
+class HashCounter:
     """The counter behind deterministic hashes. Each simulation resets it."""
 
     __slots__ = ("next",)
@@ -64,7 +64,7 @@ class Numbers:
         self.next = itertools.count(1).__next__
 
 
-NUMBERS: Final = Numbers()
+HASH_COUNTER: Final = HashCounter()
 
 
 class SimFuture(asyncio.Future[Any]):
@@ -76,7 +76,7 @@ class SimFuture(asyncio.Future[Any]):
         try:
             return self._number
         except AttributeError:
-            self._number: int = NUMBERS.next()
+            self._number: int = HASH_COUNTER.next()
             return self._number
 
 
@@ -86,19 +86,19 @@ class SimTask(asyncio.Task[Any]):
     __slots__ = ("context", "incarnation", "number")
 
     def __init__(self, coro: Any, *, name: str | None = None, context: Context | None = None, **options: Any) -> None:
-        self.number = NUMBERS.next()
+        self.number = HASH_COUNTER.next()
         self.context = context = copy_context() if context is None else context
-        self.incarnation: Life = context.get(LIFE, ROOT)
+        self.incarnation: Incarnation = context.get(INCARNATION, ROOT)
         super().__init__(coro, name=name or f"task-{self.number}", context=context, **options)
 
     def __hash__(self) -> int:
         return self.number
 
-    def bury(self) -> None:
+    def discard(self) -> None:
         """Close the coroutine and ignore its errors. Used when the simulation shuts down."""
         self._log_destroy_pending = False
         coroutine: Any = self.get_coro()
-        for _ in range(BURIALS_MAX):
+        for _ in range(CLOSE_ATTEMPTS_MAX):
             try:
                 self.context.run(coroutine.close)
             except BaseException:  # noqa: S112  a `finally` that awaits, or fails because the simulation has ended

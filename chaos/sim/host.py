@@ -5,16 +5,16 @@ from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from chaos.sim.clocks import SimClock, TrueClock
 from chaos.sim.direct import DirectNetwork
 from chaos.sim.disks import Disks
-from chaos.sim.lives import LIFE, Life
+from chaos.sim.lives import INCARNATION, Incarnation
 from chaos.sim.net import EPHEMERAL_PORT, Listener
-from chaos.sim.threads import SimThreads, Storage
+from chaos.sim.threads import SimThreads, DiskLatency
 from cluster.aiohttp_network import AiohttpNetwork
 from cluster.clock import WallClock
-from cluster.dice import SeededDice
+from cluster.dice import SeededRng
 from cluster.network import Network
 from cluster.trace import Tracer, new_incarnation
 
@@ -33,7 +33,7 @@ class SimHost:
         torn: On power loss, keep a random subset of the unsynced writes instead of none.
     """
 
-    def __init__(self, world: World, name: str, *, clock: SimClock, storage: Storage, torn: bool) -> None:
+    def __init__(self, world: World, name: str, *, clock: SimClock, storage: DiskLatency, torn: bool) -> None:
         self.world = world
         self.name = name
         self.clock = clock
@@ -41,7 +41,7 @@ class SimHost:
         self.powered = True
         self.paused = False
         self.boots = 1
-        self.lives: list[Life] = []
+        self.incarnations: list[Incarnation] = []
         """The running processes."""
         self.listeners: dict[int, Listener] = {}
         self.stalled: list[Any] = []
@@ -56,21 +56,21 @@ class SimHost:
         """An identifier of the current boot."""
         return f"{self.name}-boot-{self.boots}"
 
-    def spawn(self, name: str, main: Callable[[ProcessHost], Awaitable[Any]]) -> Process:
+    def spawn(self, name: str, main: Callable[[ProcessHost], Awaitable[Any]]) -> SimProcess:
         """Start a process that runs `main` with its view of the machine."""
         assert self.powered, f"{self.name} has no power"
         self._spawned += 1
-        incarnation = Life(f"{self.name}/{name}#{self._spawned}", self, self.clock)
+        incarnation = Incarnation(f"{self.name}/{name}#{self._spawned}", self, self.clock)
         incarnation.halted = self.paused
-        self.lives.append(incarnation)
-        return Process(self, incarnation, main)
+        self.incarnations.append(incarnation)
+        return SimProcess(self, incarnation, main)
 
-    def end(self, incarnation: Life) -> None:
+    def terminate(self, incarnation: Incarnation) -> None:
         """Terminate a process and close its sockets and files."""
         if incarnation.dead:
             return
         incarnation.end()
-        self.lives.remove(incarnation)
+        self.incarnations.remove(incarnation)
         for each in tuple(incarnation.sockets):
             each.on_process_exit()
         self.disks.release(incarnation)
@@ -80,14 +80,14 @@ class SimHost:
         if not self.powered:
             return
         self.powered = False
-        self.resume_quietly()
-        for incarnation in tuple(self.lives):
+        self.clear_pause()
+        for incarnation in tuple(self.incarnations):
             incarnation.end()
             for each in tuple(incarnation.sockets):
                 each.on_power_loss()
-        self.lives.clear()
+        self.incarnations.clear()
         self.listeners.clear()
-        self.storage.forget()
+        self.storage.clear_blocked()
         self.disks.lose_power()
 
     def power_on(self) -> None:
@@ -100,7 +100,7 @@ class SimHost:
     def pause(self) -> None:
         """Pause all processes. Clocks keep running and incoming segments are queued."""
         self.paused = True
-        for incarnation in self.lives:
+        for incarnation in self.incarnations:
             incarnation.halted = True
 
     def resume(self) -> None:
@@ -109,36 +109,36 @@ class SimHost:
             return
         self.paused = False
         loop = self.world.loop
-        for incarnation in self.lives:
+        for incarnation in self.incarnations:
             incarnation.halted = False
             loop.release(incarnation)
         stalled, self.stalled = self.stalled, []
         for end in stalled:
             loop.call_soon(end.resumed, context=end.context)
 
-    def stop(self, incarnation: Life) -> None:
+    def stop_process(self, incarnation: Incarnation) -> None:
         """Send SIGSTOP to one process. Resuming the whole machine also continues it."""
         incarnation.halted = True
 
-    def go_on(self, incarnation: Life) -> None:
+    def continue_process(self, incarnation: Incarnation) -> None:
         """Send SIGCONT to one process."""
         if incarnation.dead or self.paused or not incarnation.halted:
             return
         incarnation.halted = False
         self.world.loop.release(incarnation)
-        mine = [end for end in self.stalled if end.incarnation is incarnation]
+        queued = [end for end in self.stalled if end.incarnation is incarnation]
         self.stalled = [end for end in self.stalled if end.incarnation is not incarnation]
-        for end in mine:
+        for end in queued:
             self.world.loop.call_soon(end.resumed, context=end.context)
 
-    def resume_quietly(self) -> None:
+    def clear_pause(self) -> None:
         """Clear the paused state without running anything."""
         self.paused = False
         self.stalled.clear()
 
-    def vanish(self) -> None:
+    def shut_down(self) -> None:
         """Mark all processes dead because the simulation is shutting down."""
-        for incarnation in self.lives:
+        for incarnation in self.incarnations:
             incarnation.end()
 
     def power_off_at(self, directory: str, operations: int) -> None:
@@ -156,18 +156,18 @@ class SimHost:
 class ProcessHost:
     """A process's view of its machine: clock, RNG, network, disks and threads. Implements the `Host` protocol."""
 
-    def __init__(self, host: SimHost, incarnation: Life) -> None:
+    def __init__(self, host: SimHost, incarnation: Incarnation) -> None:
         self.machine = host
         self.incarnation = incarnation
         self.clock: WallClock = host.clock
-        self.dice = SeededDice(f"{host.world.seed}/life/{incarnation.name}")
-        self.program = ""
+        self.rng = SeededRng(f"{host.world.seed}/life/{incarnation.name}")
+        self.version = ""
         self.threads = SimThreads(host.storage)
         self.network: Network = (
             DirectNetwork(host.world.network) if host.world.transport == "direct" else AiohttpNetwork()
         )
 
-    def disk(self, directory: str) -> ForgettingDisk:
+    def disk(self, directory: str) -> FaultyDisk:
         """Open a directory, creating it if needed."""
         return self.machine.disks.open(directory, self.incarnation)
 
@@ -176,29 +176,29 @@ class ProcessHost:
     ) -> Tracer:
         """Create a tracer that records in memory, using true time."""
         world = self.machine.world
-        incarnation = new_incarnation(self.dice)
+        incarnation = new_incarnation(self.rng)
         sink = world.recording.sink(node, incarnation, world.clock.wall_ns(), meta)
         tracer = Tracer(node, sink, TrueClock(world.loop), incarnation=incarnation, heartbeat_sample=heartbeat_sample)
-        self.incarnation.trace(tracer)
+        self.incarnation.attach_tracer(tracer)
         return tracer
 
-    def settle(self) -> None:
+    def startup_complete(self) -> None:
         """Do nothing: the garbage collector is disabled during a simulation."""
 
 
-class Process:
+class SimProcess:
     """A simulated process: an asyncio task tree on one machine.
 
     The `exited` future holds the result or exception of `main`, or None after a crash.
     """
 
-    def __init__(self, host: SimHost, incarnation: Life, main: Callable[[ProcessHost], Awaitable[Any]]) -> None:
+    def __init__(self, host: SimHost, incarnation: Incarnation, main: Callable[[ProcessHost], Awaitable[Any]]) -> None:
         self.host = host
         self.incarnation = incarnation
         self.exited: asyncio.Future[Any] = host.world.loop.create_future()
         self._main = main
         self._context = context = copy_context()
-        context.run(LIFE.set, incarnation)
+        context.run(INCARNATION.set, incarnation)
         self.machine = ProcessHost(host, incarnation)
         self.task = host.world.loop.create_task(self._run(), name=incarnation.name, context=context)
 
@@ -209,16 +209,16 @@ class Process:
 
     def crash(self) -> None:
         """Kill the process. None of its code runs again, not even `finally` blocks."""
-        self.host.end(self.incarnation)
-        self._leave()
+        self.host.terminate(self.incarnation)
+        self._mark_exited()
 
     def stop(self) -> None:
         """Send SIGSTOP."""
-        self.host.stop(self.incarnation)
+        self.host.stop_process(self.incarnation)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Send SIGCONT."""
-        self.host.go_on(self.incarnation)
+        self.host.continue_process(self.incarnation)
 
     def post(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback in the process, like a signal handler. Does nothing if the process is dead."""
@@ -229,8 +229,8 @@ class Process:
             result = await self._main(self.machine)
         except asyncio.CancelledError:
             self._finish(None, None)
-        except SystemExit as leave:
-            self._finish(leave.code, None)
+        except SystemExit as exit_request:
+            self._finish(exit_request.code, None)
         except Exception as error:
             self._finish(None, error)
         else:
@@ -238,7 +238,7 @@ class Process:
 
     def _finish(self, result: Any, error: Exception | None) -> None:
         """Terminate the process and its remaining tasks after `main` has finished."""
-        self.host.end(self.incarnation)
+        self.host.terminate(self.incarnation)
         if self.exited.done():
             return
         if error is None:
@@ -247,6 +247,6 @@ class Process:
             self.exited.set_exception(error)
             self.exited.exception()  # mark the exception as retrieved
 
-    def _leave(self) -> None:
+    def _mark_exited(self) -> None:
         if not self.exited.done():
             self.exited.set_result(None)

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from agents.sandboxer import protocol
 from agents.sandboxer.journal import RESTART_S
-from agents.sandboxer.journal_file import Contents, Record, line_of, parse, torn_bytes
+from agents.sandboxer.journal_file import Contents, Record, encode_record, parse, torn_bytes
 from agents.sandboxer.journal_writer import BATCH_MAX
-from chaos.sim.host import Process, ProcessHost, SimHost
+from chaos.sim.host import SimProcess, ProcessHost, SimHost
 from chaos.sim.small_files import read_file, replace_file
 from raft.protocols import Disk, File
 
-DIRECTORY: Final = "sandboxer"
-SEND_NS: Final = 40_000
+SANDBOXER_DIRECTORY: Final = "sandboxer"
+JOURNAL_LATENCY_NS: Final = 40_000
 """One-way latency between the sandboxer and its journal writer."""
 
 
@@ -25,10 +25,10 @@ def read_journal(disk: Disk) -> Contents:
 
 def rewrite_journal(disk: Disk, records: list[Record]) -> None:
     """Atomically replace the journal on a simulated disk."""
-    replace_file(disk, protocol.JOURNAL_NAME, b"".join(line_of(record) for record in records))
+    replace_file(disk, protocol.JOURNAL_NAME, b"".join(encode_record(record) for record in records))
 
 
-class Journal:
+class SimJournal:
     """The sandboxer's side of the journal.
 
     As in production, a child process does the writing. It finishes the records it has received even if the sandboxer
@@ -58,20 +58,20 @@ class Journal:
         self._on_durable, self._on_failed, self._on_recovered = durable, failed, recovered
         self._unacknowledged: deque[tuple[int, bytes]] = deque()
         self._broken = False
-        self._child: JournalChild | None = None
-        self.process: Process | None = None
+        self._child: JournalWriter | None = None
+        self.process: SimProcess | None = None
         """The current or most recent writer process."""
 
     def append(self, sequence: int, record: Record) -> None:
         """Queue a record for writing."""
-        item = (sequence, line_of(record))
+        item = (sequence, encode_record(record))
         self._unacknowledged.append(item)
         if self._child is not None:
             self._child.send(item)
 
     def open(self) -> None:
         """Start a writer and resend all unacknowledged records."""
-        child = self._child = JournalChild(self)
+        child = self._child = JournalWriter(self)
         self.process = self._machine.spawn("journal", child.main)
         for item in self._unacknowledged:
             child.send(item)
@@ -79,15 +79,15 @@ class Journal:
     def close(self) -> None:
         """Let the writer exit once it has written everything."""
         if self._child is not None:
-            self._child.parent_ended()
+            self._child.on_parent_exit()
             self._child = None
 
-    def said(self, child: JournalChild, kind: str, value: Any) -> None:
+    def post(self, child: JournalWriter, kind: str, value: Any) -> None:
         """Deliver a message from the writer to the sandboxer after the IPC latency."""
         loop = self._machine.world.loop
-        loop.at(loop.now + SEND_NS, self._hear, child, kind, value, context=self._context)
+        loop.at(loop.now + JOURNAL_LATENCY_NS, self._on_message, child, kind, value, context=self._context)
 
-    def _hear(self, child: JournalChild, kind: str, value: Any) -> None:
+    def _on_message(self, child: JournalWriter, kind: str, value: Any) -> None:
         if child is not self._child:
             return
         if kind == "durable":
@@ -102,17 +102,17 @@ class Journal:
             if not self._broken:
                 self._broken = True
                 self._on_failed(value)
-            self._machine.world.loop.call_later(RESTART_S, self._open_again, context=self._context)
+            self._machine.world.loop.call_later(RESTART_S, self._reopen, context=self._context)
 
-    def _open_again(self) -> None:
+    def _reopen(self) -> None:
         if self._child is None:
             self.open()
 
 
-class JournalChild:
+class JournalWriter:
     """One incarnation of the journal writer process."""
 
-    def __init__(self, parent: Journal) -> None:
+    def __init__(self, parent: SimJournal) -> None:
         self._parent = parent
         self._queue: deque[tuple[int, bytes]] = deque()
         self._parent_gone = False
@@ -127,7 +127,7 @@ class JournalChild:
         """Write records until the sandboxer exits."""
         self._host = host
         self._done = host.machine.world.loop.create_future()
-        self._worker = host.threads.worker("journal", self._write, _nothing)
+        self._worker = host.threads.worker("journal", self._write, _noop)
         self._worker.start()
         self._worker.submit(True)
         self._busy = True
@@ -136,14 +136,14 @@ class JournalChild:
     def send(self, item: tuple[int, bytes]) -> None:
         """Queue a record. It is written even if the sandboxer dies."""
         self._queue.append(item)
-        self._go_on()
+        self._advance()
 
-    def parent_ended(self) -> None:
+    def on_parent_exit(self) -> None:
         """Write the remaining records and exit."""
         self._parent_gone = True
-        self._go_on()
+        self._advance()
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         if self._worker is None or self._busy or self._done.done():
             return
         if self._queue:
@@ -161,21 +161,21 @@ class JournalChild:
             elif self._queue:
                 self._batch()
         except OSError as error:
-            self._parent.said(self, "failed", str(error))
+            self._parent.post(self, "failed", str(error))
             self._queue.clear()
             self._end()
             return
-        self._go_on()
+        self._advance()
 
     def _open(self) -> None:
-        disk = self._host.disk(DIRECTORY)
+        disk = self._host.disk(SANDBOXER_DIRECTORY)
         data = read_file(disk, protocol.JOURNAL_NAME) or b""
         if torn := torn_bytes(data):
             replace_file(disk, protocol.JOURNAL_NAME, data[:-torn])
         self._file = disk.open(protocol.JOURNAL_NAME, create=True)
         disk.sync_directory()
         self._size = self._file.size()
-        self._parent.said(self, "ready", None)
+        self._parent.post(self, "ready", None)
 
     def _batch(self) -> None:
         assert self._file is not None, "opened first"
@@ -184,12 +184,12 @@ class JournalChild:
         self._file.write_at(self._size, data)
         self._size += len(data)
         self._file.sync()
-        self._parent.said(self, "durable", batch[-1][0])
+        self._parent.post(self, "durable", batch[-1][0])
 
     def _end(self) -> None:
         if not self._done.done():
             self._done.set_result(None)
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing."""

@@ -20,8 +20,8 @@ from signal import SIGKILL, SIGTERM
 from typing import Any, Final
 
 from agents.sandboxer.linux import TICK_NS, ProcessStat
-from chaos.sim.cgroups import Groups
-from chaos.sim.processes import Emits, Process, Timers, Traits, Workload
+from chaos.sim.cgroups import SimCgroups
+from chaos.sim.processes import KernelTracer, Process, Timers, KernelFeatures, Workload
 from chaos.sim.programs import FOREVER_NS, IGNORES, OBEYS
 
 MS_NS: Final = 1_000_000
@@ -32,8 +32,8 @@ FORK_NS_BUSY: Final = (2 * MS_NS, 100 * MS_NS)
 BUSY_PERCENT: Final = 5
 REAP_NS_MAX: Final = 5 * MS_NS
 REAP_AT_ONCE_PERCENT: Final = 30
-STRANGER_PERCENT: Final = 30
-STRANGER_NS: Final = (500 * MS_NS, 10_000 * MS_NS)
+PID_REUSE_PERCENT: Final = 30
+UNRELATED_LIFETIME_NS: Final = (500 * MS_NS, 10_000 * MS_NS)
 
 
 class Kernel:
@@ -54,18 +54,18 @@ class Kernel:
         node: str,
         boot_id: str,
         timers: Timers,
-        dice: Random,
-        tracer: Emits,
-        traits: Traits,
+        rng: Random,
+        tracer: KernelTracer,
+        traits: KernelFeatures,
         write: Callable[[str, str, str, int], object],
     ) -> None:
         self.node = node
         self.boot_id = boot_id
         self.timers = timers
-        self.dice = dice
+        self.rng = rng
         self.tracer = tracer
         self.traits = traits
-        self.groups = Groups(self)
+        self.groups = SimCgroups(self)
         self._write = write
         self._processes: dict[int, Process] = {}
         self._last_tick: dict[int, int] = {}
@@ -84,7 +84,7 @@ class Kernel:
 
     def fork_ns(self) -> int:
         """Draw the duration of a fork. It is occasionally long, as on a busy machine."""
-        return self.dice.randrange(*(FORK_NS_BUSY if self.dice.randrange(100) < BUSY_PERCENT else FORK_NS))
+        return self.rng.randrange(*(FORK_NS_BUSY if self.rng.randrange(100) < BUSY_PERCENT else FORK_NS))
 
     def find(self, pid: int) -> Process | None:
         """Return the live or zombie process with this PID."""
@@ -110,7 +110,7 @@ class Kernel:
         """Return the workloads that still have a process."""
         found: dict[int, Workload] = {}
         for process in self._processes.values():
-            if process.workload is not None and process.workload.left:
+            if process.workload is not None and process.workload.live_count:
                 found[id(process.workload)] = process.workload
         return list(found.values())
 
@@ -120,18 +120,18 @@ class Kernel:
         """Start a workload's program in `process`, like exec."""
         process.name = name
         process.workload, workload.main = workload, process
-        workload.running, workload.left = True, 1
-        self._tell("began", workload, ticks=process.ticks, token=workload.token)
+        workload.running, workload.live_count = True, 1
+        self._emit("began", workload, ticks=process.ticks, token=workload.token)
         program = workload.program
         for _ in range(program.helpers):
             self.fork(name, None, init=process.init, group=process.group, workload=workload)
-            workload.left += 1
+            workload.live_count += 1
         if program.runs_ns < FOREVER_NS:
-            self.timers.after(program.runs_ns, lambda: self.end(process, program.code << 8, "exit"))
+            self.timers.after(program.runs_ns, lambda: self.terminate(process, program.code << 8, "exit"))
         if program.oom_ns < FOREVER_NS:
             self.timers.after(program.oom_ns, lambda: self._out_of_memory(process))
         if program.effect_ns:
-            self._effect(process)
+            self._write_periodically(process)
 
     def signal(self, process: Process, number: int) -> bool:
         """Deliver a signal. Return False if the process was already reaped."""
@@ -140,15 +140,15 @@ class Kernel:
         if number and process.alive:
             if process.foreign:
                 self.tracer.emit("run", do="harmed", pid=process.pid, name=process.name, signal=int(number))
-            self._delivered(process, number)
+            self._deliver_signal(process, number)
         return True
 
     def kill_group(self, group: str) -> None:
         """SIGKILL every process in a cgroup."""
         for process in self.members(group):
-            self.end(process, int(SIGKILL), "kill")
+            self.terminate(process, int(SIGKILL), "kill")
 
-    def end(self, process: Process, status: int, why: str) -> None:
+    def terminate(self, process: Process, status: int, why: str) -> None:
         """Terminate a process. If it is the init of a PID namespace, kill the rest of the namespace."""
         if not process.alive or self._off:
             return
@@ -156,10 +156,10 @@ class Kernel:
         process.status = status
         workload = process.workload
         if workload is not None and workload.running:
-            self._left(process, workload, status, why)
+            self._on_workload_process_exit(process, workload, status, why)
         for other in list(self._processes.values()):
             if other.init is process and other.alive:
-                self.end(other, int(SIGKILL), why)
+                self.terminate(other, int(SIGKILL), why)
         if process.parent is None:
             self._reap_soon(process)
         for watcher in list(process.watchers):
@@ -171,8 +171,8 @@ class Kernel:
             return
         process.reaped = True
         del self._processes[process.pid]
-        if process.workload is not None and self.dice.randrange(100) < STRANGER_PERCENT:
-            self.timers.after(TICK_NS, lambda: self._stranger(process.pid))
+        if process.workload is not None and self.rng.randrange(100) < PID_REUSE_PERCENT:
+            self.timers.after(TICK_NS, lambda: self._reuse_pid(process.pid))
 
     def orphan(self, parent: object) -> None:
         """Reparent the children of a dead process to init, and kill those that set `PR_SET_PDEATHSIG`."""
@@ -182,81 +182,81 @@ class Kernel:
                 self._reap_soon(process)
         for process in list(self._processes.values()):
             if process.alive and process.dies_with is parent:
-                self.end(process, int(SIGKILL), "parent")
+                self.terminate(process, int(SIGKILL), "parent")
 
     def power_off(self) -> None:
         """Record the end of all workloads and stop the kernel."""
         for workload in self.running():
             if workload.running:
-                self._tell("ended", workload, code=None, signal=None, why="power")
-            self._tell("emptied", workload)
+                self._emit("ended", workload, code=None, signal=None, why="power")
+            self._emit("emptied", workload)
         self._off = True
 
     # -- internals ------------------------------------------------------------------------------
 
     def _free_pid(self, ticks: int) -> int:
         """Pick either the lowest free PID or the next one. A PID is never used twice within a tick."""
-        start = PID_FIRST if self.dice.random() < 0.5 else self._next_pid
+        start = PID_FIRST if self.rng.random() < 0.5 else self._next_pid
         for pid in itertools.chain(range(start, PID_MAX), range(PID_FIRST, start)):
             if pid not in self._processes and self._last_tick.get(pid, -1) < ticks:
                 self._next_pid = pid + 1 if pid + 1 < PID_MAX else PID_FIRST
                 return pid
         raise OSError(11, "no process id is free")
 
-    def _delivered(self, process: Process, number: int) -> None:
+    def _deliver_signal(self, process: Process, number: int) -> None:
         workload = process.workload
         if number != SIGTERM or workload is None:
-            self.end(process, int(number), "kill")
+            self.terminate(process, int(number), "kill")
             return
         program = workload.program
         if program.term == OBEYS:
-            self.timers.after(program.term_ns, lambda: self.end(process, 0, "exit"))
+            self.timers.after(program.term_ns, lambda: self.terminate(process, 0, "exit"))
         elif program.term != IGNORES:
-            self.end(process, int(SIGTERM), "kill")
+            self.terminate(process, int(SIGTERM), "kill")
 
-    def _left(self, process: Process, workload: Workload, status: int, why: str) -> None:
-        workload.left -= 1
+    def _on_workload_process_exit(self, process: Process, workload: Workload, status: int, why: str) -> None:
+        workload.live_count -= 1
         if process is workload.main:
             code, number = (status >> 8, None) if status & 0x7F == 0 else (None, status & 0x7F)
-            self._tell("ended", workload, code=code, signal=number, why="oom" if workload.memory_gone else why)
-        if workload.left == 0:
+            self._emit("ended", workload, code=code, signal=number, why="oom" if workload.oom_killed else why)
+        if workload.live_count == 0:
             workload.running = False
-            self._tell("emptied", workload)
+            self._emit("emptied", workload)
 
     def _out_of_memory(self, process: Process) -> None:
         workload = process.workload
         if not process.alive or workload is None:
             return
-        workload.memory_gone = True
+        workload.oom_killed = True
         self.groups.count_oom(process.group)
         if self.traits.oom_groups:
             self.kill_group(process.group)
         else:
-            self.end(process, int(SIGKILL), "oom")
+            self.terminate(process, int(SIGKILL), "oom")
 
-    def _effect(self, process: Process) -> None:
+    def _write_periodically(self, process: Process) -> None:
         workload = process.workload
         if not process.alive or workload is None or self._off:
             return
         self._write(workload.allocation, workload.token, self.node, process.pid)
-        self.timers.after(workload.program.effect_ns, lambda: self._effect(process))
+        self.timers.after(workload.program.effect_ns, lambda: self._write_periodically(process))
 
     def _reap_soon(self, process: Process) -> None:
         """Reap an orphan as init would, sometimes before the sandboxer can inspect the zombie."""
-        if self.dice.randrange(100) < REAP_AT_ONCE_PERCENT:
+        if self.rng.randrange(100) < REAP_AT_ONCE_PERCENT:
             self.reap(process)
             return
-        self.timers.after(self.dice.randrange(REAP_NS_MAX), lambda: self.reap(process))
+        self.timers.after(self.rng.randrange(REAP_NS_MAX), lambda: self.reap(process))
 
-    def _stranger(self, pid: int) -> None:
+    def _reuse_pid(self, pid: int) -> None:
         """Give the PID of a finished workload to an unrelated process."""
         ticks = self.timers.now_ns() // TICK_NS
         if self._off or pid in self._processes or self._last_tick[pid] >= ticks:
             return
-        stranger = self._processes[pid] = Process(pid, ticks, "stranger", None, foreign=True)
+        unrelated = self._processes[pid] = Process(pid, ticks, "stranger", None, foreign=True)
         self._last_tick[pid] = ticks
-        self.timers.after(self.dice.randrange(*STRANGER_NS), lambda: self.end(stranger, 0, "exit"))
+        self.timers.after(self.rng.randrange(*UNRELATED_LIFETIME_NS), lambda: self.terminate(unrelated, 0, "exit"))
 
-    def _tell(self, do: str, workload: Workload, **fields: Any) -> None:
+    def _emit(self, do: str, workload: Workload, **fields: Any) -> None:
         pid = workload.main.pid if workload.main is not None else 0
         self.tracer.emit("run", do=do, allocation=workload.allocation, epoch=workload.epoch, pid=pid, **fields)

@@ -89,7 +89,7 @@ class Link:
         if self.impairments.pop(name, None) is not None:
             self._changed()
 
-    def calm(self, base_ns: int, span_ns: int, loss: float) -> None:
+    def set_baseline(self, base_ns: int, span_ns: int, loss: float) -> None:
         """Set the latency and loss that the link has without faults."""
         self.baseline_ns, self.baseline_span_ns, self.baseline_loss = base_ns, span_ns, loss
         self._changed()

@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 NS_PER_S: Final = 1_000_000_000
 
 
-class LifeClock(Protocol):
+class IncarnationClock(Protocol):
     """The clock of a process incarnation."""
 
     ppm: int
@@ -32,7 +32,7 @@ class LifeClock(Protocol):
         ...
 
 
-class Traces(Protocol):
+class SwitchableTracer(Protocol):
     """A tracer that can be disabled."""
 
     enabled: bool
@@ -51,28 +51,28 @@ class _RealClock:
         return delay_ns
 
 
-class Life:
+class Incarnation:
     """One run of a process, from spawn to exit or crash.
 
     The loop checks `halted` before every step. It is true while the process is dead or paused.
     """
 
-    __slots__ = ("_tracers", "abandoned", "clock", "dead", "halted", "held", "host", "name", "sockets")
+    __slots__ = ("_tracers", "abandoned", "clock", "dead", "halted", "deferred", "host", "name", "sockets")
 
-    def __init__(self, name: str, host: Any, clock: LifeClock) -> None:
+    def __init__(self, name: str, host: Any, clock: IncarnationClock) -> None:
         self.name = name
         self.host = host
         self.clock = clock
         self.dead = False
         self.halted = False
         self.abandoned: list[Any] = []
-        self.held: list[Any] = []
+        self.deferred: list[Any] = []
         """Callbacks that came due while the process was paused, in order."""
         self.sockets: dict[Any, None] = {}
         """Open endpoints and listeners, which the machine closes when the process exits."""
-        self._tracers: list[Traces] = []
+        self._tracers: list[SwitchableTracer] = []
 
-    def trace(self, tracer: Traces) -> None:
+    def attach_tracer(self, tracer: SwitchableTracer) -> None:
         """Register a tracer to be disabled the moment this process dies."""
         tracer.enabled = tracer.enabled and not self.dead
         self._tracers.append(tracer)
@@ -80,8 +80,8 @@ class Life:
     def end(self) -> None:
         """Mark the process dead and disable its tracers."""
         self.dead = self.halted = True
-        self.abandoned.extend(self.held)
-        self.held.clear()
+        self.abandoned.extend(self.deferred)
+        self.deferred.clear()
         for tracer in self._tracers:
             tracer.enabled = False
 
@@ -89,7 +89,7 @@ class Life:
         return f"<incarnation {self.name}{' dead' if self.dead else ''}>"
 
 
-ROOT: Final = Life("world", None, _RealClock())
+ROOT: Final = Incarnation("world", None, _RealClock())
 """The test harness, which uses true time and is never paused or killed."""
 
-LIFE: Final[ContextVar[Life]] = ContextVar("skerry_life", default=ROOT)
+INCARNATION: Final[ContextVar[Incarnation]] = ContextVar("skerry_life", default=ROOT)

@@ -12,7 +12,7 @@ from contextvars import Context
 from random import Random
 from typing import Any, Final
 
-from chaos.sim.lives import LIFE, Life
+from chaos.sim.lives import INCARNATION, Incarnation
 from chaos.sim.loop import SimLoop
 
 LATENCY_NS: Final = (20_000, 150_000)
@@ -23,11 +23,11 @@ Json = dict[str, Any]
 class Direction:
     """One direction of the socket. `deliver` runs in the receiver with each message, and with None at EOF."""
 
-    __slots__ = ("_context", "_dice", "_last_ns", "_loop", "_sent", "deliver")
+    __slots__ = ("_context", "_rng", "_last_ns", "_loop", "_sent", "deliver")
 
-    def __init__(self, loop: SimLoop, dice: Random, context: Context) -> None:
+    def __init__(self, loop: SimLoop, rng: Random, context: Context) -> None:
         self._loop = loop
-        self._dice = dice
+        self._rng = rng
         self._context = context
         self._sent: deque[Json | None] = deque()
         self._last_ns = 0
@@ -36,7 +36,7 @@ class Direction:
     def send(self, message: Json | None) -> None:
         """Queue a message, or None for EOF."""
         self._sent.append(message)
-        self._last_ns = max(self._last_ns, self._loop.now + self._dice.randrange(*LATENCY_NS))
+        self._last_ns = max(self._last_ns, self._loop.now + self._rng.randrange(*LATENCY_NS))
         self._loop.at(self._last_ns, self._arrive, context=self._context)
 
     def _arrive(self) -> None:
@@ -45,10 +45,10 @@ class Direction:
             self.deliver(message)
 
 
-class End:
+class SocketEnd:
     """One process's end of the socket. Sends EOF when the process dies."""
 
-    def __init__(self, incarnation: Life, out: Direction) -> None:
+    def __init__(self, incarnation: Incarnation, out: Direction) -> None:
         self._incarnation = incarnation
         self._out = out
         self.closed = False
@@ -80,11 +80,11 @@ class End:
 class AgentEnd:
     """The agent's end of the socket, with the channel interface that the sandbox client expects."""
 
-    def __init__(self, end: End, incoming: Direction) -> None:
+    def __init__(self, end: SocketEnd, incoming: Direction) -> None:
         self._end = end
         self._incoming = incoming
 
-    def open(self, take: Callable[[Json], None], ended: Callable[[str], None]) -> None:
+    def open(self, on_message: Callable[[Json], None], on_closed: Callable[[str], None]) -> None:
         """Register the callbacks for incoming messages and for EOF."""
 
         def deliver(message: Json | None) -> None:
@@ -92,9 +92,9 @@ class AgentEnd:
                 return
             if message is None:
                 self._end.close()
-                ended("the sandboxer closed the connection")
+                on_closed("the sandboxer closed the connection")
             else:
-                take(message)
+                on_message(message)
 
         self._incoming.deliver = deliver
 
@@ -107,9 +107,9 @@ class AgentEnd:
         self._end.close()
 
 
-def connect(loop: SimLoop, dice: Random, *, agent: Context, sandboxer: Context) -> tuple[AgentEnd, End, Direction]:
+def connect(loop: SimLoop, rng: Random, *, agent: Context, sandboxer: Context) -> tuple[AgentEnd, SocketEnd, Direction]:
     """Create a connection. Return the agent's end, the sandboxer's end and the sandboxer's incoming direction."""
-    to_sandboxer, to_agent = Direction(loop, dice, sandboxer), Direction(loop, dice, agent)
-    mine = End(agent[LIFE], to_sandboxer)
-    theirs = End(sandboxer[LIFE], to_agent)
-    return AgentEnd(mine, to_agent), theirs, to_sandboxer
+    to_sandboxer, to_agent = Direction(loop, rng, sandboxer), Direction(loop, rng, agent)
+    agent_end = SocketEnd(agent[INCARNATION], to_sandboxer)
+    sandboxer_end = SocketEnd(sandboxer[INCARNATION], to_agent)
+    return AgentEnd(agent_end, to_agent), sandboxer_end, to_sandboxer

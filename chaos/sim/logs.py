@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import structlog
 
-from chaos.sim.lives import LIFE
+from chaos.sim.lives import INCARNATION
 
 LEVELS: Final = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 SILENT: Final = "silent"
@@ -16,7 +16,7 @@ Line = tuple[int, str, str, dict[str, Any]]
 """(true time in nanoseconds, incarnation name, level, event fields)."""
 
 
-class _Errors(logging.Handler):
+class _ErrorHandler(logging.Handler):
     """Report errors logged by libraries as uncaught exceptions."""
 
     def __init__(self, fail: Callable[[dict[str, Any]], None]) -> None:
@@ -28,12 +28,12 @@ class _Errors(logging.Handler):
         self._fail({"message": f"{record.name}: {record.getMessage()}", "exception": error})
 
 
-class Logs:
+class LogCapture:
     """Capture log lines at `level` and above. The ``silent`` level makes logging almost free."""
 
     def __init__(self, level: str, now_ns: Callable[[], int], fail: Callable[[dict[str, Any]], None]) -> None:
         self.lines: list[Line] = []
-        self._errors = _Errors(fail)
+        self._errors = _ErrorHandler(fail)
         self._level = level
         self._now_ns = now_ns
         self._before: dict[str, Any] | None = None
@@ -43,7 +43,7 @@ class Logs:
         logging.root.addHandler(self._errors)
         self._before = structlog.get_config() if structlog.is_configured() else None
         structlog.configure(
-            processors=[self._keep],
+            processors=[self._capture],
             wrapper_class=structlog.make_filtering_bound_logger(LEVELS.get(self._level, logging.CRITICAL)),
             context_class=dict,
             logger_factory=structlog.ReturnLoggerFactory(),
@@ -65,9 +65,9 @@ class Logs:
             for now_ns, name, level, event in self.lines
         )
 
-    def _keep(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
+    def _capture(self, logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
         """Store an event and drop it. This is the only structlog processor."""
-        incarnation = LIFE.get()
+        incarnation = INCARNATION.get()
         if not incarnation.dead and self._level != SILENT:
             self.lines.append((self._now_ns(), incarnation.name, method, dict(event)))
         raise structlog.DropEvent

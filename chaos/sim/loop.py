@@ -23,7 +23,7 @@ from random import Random
 from typing import Any, Final
 
 from chaos.sim.handles import SimFuture, SimHandle, SimTask
-from chaos.sim.lives import LIFE, ROOT, Life
+from chaos.sim.lives import INCARNATION, ROOT, Incarnation
 from chaos.sim.ready import Policy, chooser
 from chaos.sim.report import Deadlock, Livelock, waiting_tasks
 
@@ -46,7 +46,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     _stopping: bool
 
-    def __init__(self, policy: Policy = "fifo", dice: Random | None = None) -> None:
+    def __init__(self, policy: Policy = "fifo", rng: Random | None = None) -> None:
         super().__init__()
         self.now = 0
         """True time in nanoseconds since the simulation started."""
@@ -59,12 +59,12 @@ class SimLoop(asyncio.BaseEventLoop):
         self.network: Any = None
         self._ready: deque[SimHandle] = deque()
         self._push = self._ready.append
-        self._choose = chooser(policy, dice or Random(0))  # noqa: S311  deterministic on purpose
+        self._choose = chooser(policy, rng or Random(0))  # noqa: S311  deterministic on purpose
         self._timers: list[tuple[int, int, SimHandle]] = []
         self._timers_max = COMPACT_AT
         self._sequence = itertools.count().__next__
         self._clock_resolution = 1e-9
-        self.buried = False
+        self.destroyed = False
         self.get_debug = (0).__bool__  # type: ignore[method-assign]  # a C builtin, for speed
         self.create_future = partial(SimFuture, loop=self)  # type: ignore[method-assign]  # deterministic hashes
 
@@ -72,13 +72,13 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def time(self) -> float:
         """Return the calling process's monotonic time in seconds."""
-        return LIFE.get().clock.now_ns() / 1e9
+        return INCARNATION.get().clock.now_ns() / 1e9
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> SimHandle:  # type: ignore[override]
         """Run `callback` in a later step."""
         if context is None:
             context = copy_context()
-        handle = SimHandle(callback, args, context, context.get(LIFE, ROOT))
+        handle = SimHandle(callback, args, context, context.get(INCARNATION, ROOT))
         self._push(handle)
         return handle
 
@@ -96,7 +96,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Run `callback` after `delay` seconds on its process's clock."""
         if context is None:
             context = copy_context()
-        incarnation = context.get(LIFE, ROOT)
+        incarnation = context.get(INCARNATION, ROOT)
         delay_ns = ceil(delay * 1e9)
         if incarnation.clock.ppm:
             delay_ns = incarnation.clock.true_delay_ns(delay_ns)
@@ -108,7 +108,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Run `callback` once its process's clock reaches `when`."""
         if context is None:
             context = copy_context()
-        incarnation = context.get(LIFE, ROOT)
+        incarnation = context.get(INCARNATION, ROOT)
         when_ns = ceil(when * 1e9)
         while when_ns / 1e9 < when:
             when_ns += 1  # round up, or a caller that waits for `time() >= when` would spin forever
@@ -117,10 +117,10 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Record an uncaught exception and the process it occurred in."""
-        if self.buried:
+        if self.destroyed:
             return
         owners = [getattr(context.get(name), "incarnation", None) for name in _OWNERS]
-        incarnation = next(filter(None, owners), LIFE.get())
+        incarnation = next(filter(None, owners), INCARNATION.get())
         self.failures.append((self.now, incarnation.name, str(context.get("message")), context.get("exception")))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -155,7 +155,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Run `callback` at a true time, as the process that `context` belongs to."""
         if context is None:
             context = copy_context()
-        return self._set_timer(when_ns, callback, args, context, context.get(LIFE, ROOT))
+        return self._set_timer(when_ns, callback, args, context, context.get(INCARNATION, ROOT))
 
     def at_root(self, when_ns: int, context: Context, callback: Callable[..., object], *args: Any) -> SimHandle:
         """Run `callback` in `context` at a true time, even if that process is dead or paused."""
@@ -176,18 +176,18 @@ class SimLoop(asyncio.BaseEventLoop):
 
     # -- process incarnations -------------------------------------------------------------------
 
-    def release(self, incarnation: Life) -> None:
+    def release(self, incarnation: Incarnation) -> None:
         """Queue the callbacks that came due while the process was paused, in their original order."""
-        held, incarnation.held = incarnation.held, []
-        for handle in held:
+        deferred, incarnation.deferred = incarnation.deferred, []
+        for handle in deferred:
             self._push(handle)
 
-    def bury(self) -> None:
+    def destroy(self) -> None:
         """Close all coroutines, drop all pending callbacks and close the loop."""
-        self.buried = True
+        self.destroyed = True
         for task in sorted(asyncio.all_tasks(self), key=hash):
             if isinstance(task, SimTask):
-                task.bury()
+                task.discard()
         self._ready.clear()
         self._timers.clear()
         self.failures.clear()
@@ -196,7 +196,12 @@ class SimLoop(asyncio.BaseEventLoop):
     # -- internals ------------------------------------------------------------------------------
 
     def _set_timer(
-        self, when_ns: int, callback: Callable[..., object], args: tuple[Any, ...], context: Context, incarnation: Life
+        self,
+        when_ns: int,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        context: Context,
+        incarnation: Incarnation,
     ) -> SimHandle:
         timer = SimHandle(callback, args, context, incarnation)
         heapq.heappush(self._timers, (when_ns, self._sequence(), timer))
@@ -204,7 +209,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def _run_once(self) -> None:
         """Run until stopped. Unlike asyncio's version, this runs every iteration in one call, for speed."""
-        with _known_as_running(self):
+        with _fast_get_running_loop(self):
             self._run()
 
     def _run(self) -> None:
@@ -220,7 +225,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 if handle._cancelled:
                     continue
                 if handle.incarnation.halted:
-                    _divert(handle)
+                    _set_aside(handle)
                     continue
                 steps += 1
                 try:
@@ -228,7 +233,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 except (SystemExit, KeyboardInterrupt):
                     raise
                 except BaseException as error:
-                    self._failed(handle, error)
+                    self._on_callback_error(handle, error)
                 if steps > limit:
                     raise Livelock(self.now, handle, waiting_tasks(self))
         finally:
@@ -244,7 +249,7 @@ class SimLoop(asyncio.BaseEventLoop):
             if timer._cancelled:
                 continue
             if timer.incarnation.dead:
-                _divert(timer)
+                _set_aside(timer)
                 continue
             if when_ns > self.now:
                 self.now = when_ns
@@ -259,7 +264,7 @@ class SimLoop(asyncio.BaseEventLoop):
         heapq.heapify(self._timers)
         self._timers_max = 2 * len(self._timers) + COMPACT_AT
 
-    def _failed(self, handle: SimHandle, error: BaseException) -> None:
+    def _on_callback_error(self, handle: SimHandle, error: BaseException) -> None:
         if handle.incarnation is ROOT:
             raise error  # a bug in the simulator or harness makes the rest of the run meaningless
         self.call_exception_handler(
@@ -274,24 +279,24 @@ class SimLoop(asyncio.BaseEventLoop):
 
 
 @contextmanager
-def _known_as_running(loop: SimLoop) -> Iterator[None]:
+def _fast_get_running_loop(loop: SimLoop) -> Iterator[None]:
     """Patch `get_running_loop` to skip its `getpid` system call."""
-    answer = itertools.repeat(loop).__next__
-    places = ((asyncio, "get_running_loop"), (events, "get_running_loop"), (events, "_get_running_loop"))
-    before = [getattr(module, name) for module, name in places]
-    for module, name in places:
-        setattr(module, name, answer)
+    get_loop = itertools.repeat(loop).__next__
+    targets = ((asyncio, "get_running_loop"), (events, "get_running_loop"), (events, "_get_running_loop"))
+    before = [getattr(module, name) for module, name in targets]
+    for module, name in targets:
+        setattr(module, name, get_loop)
     try:
         yield
     finally:
-        for (module, name), function in zip(places, before, strict=True):
+        for (module, name), function in zip(targets, before, strict=True):
             setattr(module, name, function)
 
 
-def _divert(handle: SimHandle) -> None:
+def _set_aside(handle: SimHandle) -> None:
     """Set aside a callback of a paused or dead process."""
     incarnation = handle.incarnation
-    (incarnation.abandoned if incarnation.dead else incarnation.held).append(handle)
+    (incarnation.abandoned if incarnation.dead else incarnation.deferred).append(handle)
 
 
 def _release(waiter: asyncio.Future[None]) -> None:

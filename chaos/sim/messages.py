@@ -6,20 +6,24 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final
 
-from chaos.sim.ends import EndBase
-from chaos.sim.lives import Life
-from chaos.sim.net import Listener, Network
+from chaos.sim.ends import Endpoint
+from chaos.sim.lives import Incarnation
+from chaos.sim.net import Listener, SimNetwork
 from chaos.sim.pipes import DATA, FIN, RESET
 
 UNCONSUMED_MAX_BYTES: Final = 256 << 10
 """`drain` blocks while more than this many bytes are in flight or unread."""
 
 
-class MessageEnd(EndBase):
+class MessageEndpoint(Endpoint):
     """An endpoint that carries whole messages. On the server side, `on_open` is called with the first segment."""
 
     def __init__(
-        self, net: Network, incarnation: Life, context: Context, on_open: Callable[[MessageEnd], None] | None = None
+        self,
+        net: SimNetwork,
+        incarnation: Incarnation,
+        context: Context,
+        on_open: Callable[[MessageEndpoint], None] | None = None,
     ) -> None:
         self.net = net
         self.incarnation = incarnation
@@ -34,7 +38,7 @@ class MessageEnd(EndBase):
         self.close_code: Any = None
         """The close code sent by the peer."""
         self._reader: asyncio.Future[None] | None = None
-        self._left: asyncio.Future[None] | None = None
+        self._reader_done: asyncio.Future[None] | None = None
         """Resolved when an interrupted reader has returned."""
         self._writers: list[asyncio.Future[None]] = []
         self._unconsumed = 0
@@ -103,18 +107,18 @@ class MessageEnd(EndBase):
             await self._reader
         finally:
             self._reader = None
-            if self._left is not None and not self._left.done():
-                self._left.set_result(None)
+            if self._reader_done is not None and not self._reader_done.done():
+                self._reader_done.set_result(None)
 
-    async def dismiss(self) -> None:
+    async def interrupt_reader(self) -> None:
         """Wake the current reader and wait for it to return."""
         reader = self._reader
         if reader is None:
             return
-        left = self._left = self.net.loop.create_future()
+        reader_done = self._reader_done = self.net.loop.create_future()
         if not reader.done():
             reader.set_result(None)
-        await left
+        await reader_done
 
     def take(self) -> Any:
         """Pop the oldest message. The inbox must not be empty."""
@@ -130,7 +134,7 @@ class MessageEnd(EndBase):
         if not (self.gone or self.fin_sent or self.incarnation.dead):
             self.fin_sent = True
             self.out.send(FIN, code)
-            self._settle()
+            self._release_if_closed()
 
     def close(self, code: Any = None) -> None:
         """Send FIN after the pending data, and stop receiving."""
@@ -195,12 +199,14 @@ class MessageEnd(EndBase):
                 writer.set_result(None)
 
 
-def listen(net: Network, port: int, on_open: Callable[[MessageEnd], None]) -> Listener:
+def listen(net: SimNetwork, port: int, on_open: Callable[[MessageEndpoint], None]) -> Listener:
     """Accept message connections on a port of the calling process's machine."""
-    return net.listen(port, lambda its_net, incarnation, context: MessageEnd(its_net, incarnation, context, on_open))
+    return net.listen(
+        port, lambda network, incarnation, context: MessageEndpoint(network, incarnation, context, on_open)
+    )
 
 
-async def dial(net: Network, host: str, port: int) -> MessageEnd:
+async def dial(net: SimNetwork, host: str, port: int) -> MessageEndpoint:
     """Connect to a port; raises OSError."""
-    end: MessageEnd = await net.dial(host, port, MessageEnd)
+    end: MessageEndpoint = await net.dial(host, port, MessageEndpoint)
     return end

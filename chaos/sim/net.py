@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from chaos.sim.links import US, Impairment, Link
-from chaos.sim.lives import LIFE, NS_PER_S, Life
+from chaos.sim.lives import INCARNATION, NS_PER_S, Incarnation
 from chaos.sim.loop import SimLoop
 from chaos.sim.pipes import OPEN, RESET, Pipe
 
@@ -50,7 +50,9 @@ class Listener:
 
     __slots__ = ("accept", "context", "host", "incarnation", "open", "port")
 
-    def __init__(self, incarnation: Life, port: int, accept: Callable[[Network, Life, Context], Any]) -> None:
+    def __init__(
+        self, incarnation: Incarnation, port: int, accept: Callable[[SimNetwork, Incarnation, Context], Any]
+    ) -> None:
         self.incarnation = incarnation
         self.host = incarnation.host
         self.port = port
@@ -74,7 +76,7 @@ class Listener:
         self.close()
 
 
-class Network:
+class SimNetwork:
     """The network of one simulation.
 
     Args:
@@ -85,16 +87,16 @@ class Network:
     """
 
     def __init__(
-        self, loop: SimLoop, dice: Random, *, latency_ns: tuple[int, int] = LATENCY_NS, loss: float = 0.0
+        self, loop: SimLoop, rng: Random, *, latency_ns: tuple[int, int] = LATENCY_NS, loss: float = 0.0
     ) -> None:
         self.loop = loop
-        self.random = dice.random
+        self.random = rng.random
         self.hosts: dict[str, NetworkHost] = {}
         self.drops: dict[str, int] = {}
         """Segments lost so far, by reason: cut, loss, down."""
         self.on_drop: Callable[[str, str, str, int], None] | None = None
         """Called with (reason, source, target, segments)."""
-        self.over = False
+        self.closed = False
         self._by_address: dict[str, NetworkHost] = {}
         self._links: dict[tuple[str, str], Link] = {}
         self._routes: dict[tuple[str, str], Link] = {}
@@ -107,9 +109,9 @@ class Network:
         """Return the link that carries packets from `source` to `target`."""
         link = self._links.get((source, target))
         if link is None:
-            least, most = LOOPBACK_NS if source == target else self._latency_ns
+            low, high = LOOPBACK_NS if source == target else self._latency_ns
             loss = 0.0 if source == target else self._loss
-            link = self._links[source, target] = Link(source, target, least, most - least, loss)
+            link = self._links[source, target] = Link(source, target, low, high - low, loss)
         return link
 
     def route(self, dialer: str, target: str) -> Link:
@@ -146,15 +148,15 @@ class Network:
                 end.reset_by_network()
         return len(pipes)
 
-    def dropped(self, why: str, link: Link, count: int) -> None:
+    def dropped(self, reason: str, link: Link, count: int) -> None:
         """Count lost segments."""
-        self.drops[why] = self.drops.get(why, 0) + count
+        self.drops[reason] = self.drops.get(reason, 0) + count
         if self.on_drop is not None:
-            self.on_drop(why, link.source, link.target, count)
+            self.on_drop(reason, link.source, link.target, count)
 
-    def forget(self) -> None:
+    def shut_down(self) -> None:
         """Drop all hosts and links at the end of the simulation."""
-        self.over = True
+        self.closed = True
         for each in (self._links, self._routes, self.hosts, self._by_address):
             each.clear()
 
@@ -175,9 +177,9 @@ class Network:
             OSError: No host has that name.
         """
         if name in LOCAL_NAMES:
-            mine: NetworkHost | None = LIFE.get().host
-            assert mine is not None, "the harness has no machine, so it cannot resolve a local name"
-            return mine
+            own_host: NetworkHost | None = INCARNATION.get().host
+            assert own_host is not None, "the harness has no machine, so it cannot resolve a local name"
+            return own_host
         host = self.hosts.get(name) or self._by_address.get(name)
         if host is None:
             raise OSError(errno.EHOSTUNREACH, f"unknown host {name}")
@@ -185,13 +187,13 @@ class Network:
 
     # -- listening and connecting ---------------------------------------------------------------
 
-    def listen(self, port: int, accept: Callable[[Network, Life, Context], Any]) -> Listener:
+    def listen(self, port: int, accept: Callable[[SimNetwork, Incarnation, Context], Any]) -> Listener:
         """Listen on a port of the calling process's machine. Port 0 picks a free one.
 
         Raises:
             OSError: The port is in use.
         """
-        incarnation = LIFE.get()
+        incarnation = INCARNATION.get()
         host = incarnation.host
         assert host is not None, "the harness cannot listen; spawn a process on a machine"
         if not port:
@@ -203,13 +205,13 @@ class Network:
             incarnation.sockets[listener] = None
         return listener
 
-    async def dial(self, name: str, port: int, make: Callable[[Network, Life, Context], Any]) -> Any:
+    async def dial(self, name: str, port: int, make: Callable[[SimNetwork, Incarnation, Context], Any]) -> Any:
         """Open a connection and return the client endpoint created by `make`.
 
         Raises:
             OSError: The connection was refused or timed out.
         """
-        incarnation = LIFE.get()
+        incarnation = INCARNATION.get()
         assert incarnation.host is not None, "the harness cannot connect; spawn a process on a machine"
         source, target = incarnation.host, self.find(name)
         for attempt in range(SYN_RETRIES + 1):
@@ -222,15 +224,15 @@ class Network:
 
     async def _handshake(self, source: NetworkHost, target: NetworkHost, port: int) -> Listener | None:
         """Simulate one SYN and its reply. Return None if either is lost."""
-        there, back = self.link(source.name, target.name), self.link(target.name, source.name)
+        forward, back = self.link(source.name, target.name), self.link(target.name, source.name)
         route = self.route(source.name, target.name)
-        if self._lost(there) or self._lost(route):
+        if self._lost(forward) or self._lost(route):
             return None
-        await self.loop.sleep_until(self.loop.now + self._draw_ns(there) + self._draw_ns(route))
-        if there.cut or route.cut or not target.powered:
-            self.dropped("down" if not target.powered else "cut", there, 1)
+        await self.loop.sleep_until(self.loop.now + self._draw_ns(forward) + self._draw_ns(route))
+        if forward.cut or route.cut or not target.powered:
+            self.dropped("down" if not target.powered else "cut", forward, 1)
             return None
-        listener = None if there.refuse or route.refuse else target.listeners.get(port)
+        listener = None if forward.refuse or route.refuse else target.listeners.get(port)
         if self._lost(back):
             return None
         await self.loop.sleep_until(self.loop.now + self._draw_ns(back))
@@ -255,11 +257,11 @@ class Network:
 
     def _connect(
         self,
-        incarnation: Life,
+        incarnation: Incarnation,
         listener: Listener,
         source: NetworkHost,
         target: NetworkHost,
-        make: Callable[[Network, Life, Context], Any],
+        make: Callable[[SimNetwork, Incarnation, Context], Any],
     ) -> Any:
         """Create both endpoints. The server is notified when the first segment arrives."""
         near = make(self, incarnation, copy_context())

@@ -13,19 +13,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from agents.agent import Agent
-from agents.home import Home
+from agents.home import DataDir
 from agents.logs import Chunk, Cursor
 from agents.sandbox_client import SandboxClient
 from agents.sandbox_launch import CONNECT_TIMEOUT_S, SandboxerUnavailable
 from agents.settings import AgentSettings
 from chaos.sim.effects import EffectStore
-from chaos.sim.host import Process, ProcessHost, SimHost
-from chaos.sim.journal import DIRECTORY
+from chaos.sim.host import SimProcess, ProcessHost, SimHost
+from chaos.sim.journal import SANDBOXER_DIRECTORY
 from chaos.sim.kernel import Kernel
-from chaos.sim.lives import LIFE
-from chaos.sim.processes import Traits, Workload
-from chaos.sim.sandboxer import Sandboxer
-from chaos.sim.small_files import DiskHome
+from chaos.sim.lives import INCARNATION
+from chaos.sim.processes import KernelFeatures, Workload
+from chaos.sim.sandboxer import SimSandboxer
+from chaos.sim.small_files import SimAgentFiles
 from cluster.trace import Tracer
 
 AGENT_DIRECTORY: Final = "agent"
@@ -44,21 +44,21 @@ class SimNode:
     """
 
     def __init__(
-        self, host: SimHost, settings: AgentSettings, store: EffectStore, *, traits: Traits | None = None
+        self, host: SimHost, settings: AgentSettings, store: EffectStore, *, traits: KernelFeatures | None = None
     ) -> None:
         self.host = host
         self.settings = settings
         self.store = store
-        self.traits = traits or Traits()
-        self.agent: Process | None = None
-        self.sandboxer: Sandboxer | None = None
-        self.wanted = False
+        self.traits = traits or KernelFeatures()
+        self.agent: SimProcess | None = None
+        self.sandboxer: SimSandboxer | None = None
+        self.should_run = False
         """Whether the agent should be running."""
         self.failures: list[str] = []
         """Exceptions with which agents exited."""
         self._kernel: Kernel | None = None
         self._stop: asyncio.Event | None = None
-        self._dice = host.world.stream(f"node:{host.name}")
+        self._rng = host.world.stream(f"node:{host.name}")
 
     @property
     def name(self) -> str:
@@ -91,33 +91,33 @@ class SimNode:
     def start(self) -> None:
         """Power the machine on and start the agent."""
         self.power_on()
-        self.wanted = True
+        self.should_run = True
         if self.agent is None or not self.agent.alive:
             self._spawn_agent()
 
     def _spawn_agent(self) -> None:
-        agent = self.agent = self.host.spawn("agent", self._agent)
-        agent.exited.add_done_callback(lambda done: self._agent_ended(agent, done))
+        agent = self.agent = self.host.spawn("agent", self._agent_main)
+        agent.exited.add_done_callback(lambda done: self._on_agent_exit(agent, done))
 
-    def _agent_ended(self, agent: Process, done: asyncio.Future[Any]) -> None:
+    def _on_agent_exit(self, agent: SimProcess, done: asyncio.Future[Any]) -> None:
         """Schedule a restart if the agent exited on its own. A killed agent waits for `start`."""
         if done.exception() is not None:
             self.failures.append(repr(done.exception()))
-        if self.wanted and agent is self.agent and self.host.powered:
-            self.host.world.loop.call_later(RESTART_S, self._again, agent)
+        if self.should_run and agent is self.agent and self.host.powered:
+            self.host.world.loop.call_later(RESTART_S, self._restart, agent)
 
-    def _again(self, before: Process) -> None:
-        if self.wanted and self.agent is before and self.host.powered and not before.alive:
+    def _restart(self, previous: SimProcess) -> None:
+        if self.should_run and self.agent is previous and self.host.powered and not previous.alive:
             self._spawn_agent()
 
-    async def _agent(self, machine: ProcessHost) -> None:
+    async def _agent_main(self, machine: ProcessHost) -> None:
         settings = self.settings
-        home = Home.open(
+        home = DataDir.open(
             Path("/sim") / self.name,
             node=settings.node,
             cluster_name=settings.cluster,
-            files=DiskHome(machine.disk(AGENT_DIRECTORY)),
-            dice=machine.dice,
+            files=SimAgentFiles(machine.disk(AGENT_DIRECTORY)),
+            rng=machine.rng,
         )
         tracer = machine.tracer(
             settings.node, "sim", roll_bytes=0, heartbeat_sample=settings.heartbeat_sample, meta={"process": "agent"}
@@ -139,9 +139,9 @@ class SimNode:
         async def opened() -> Any:
             return (await self._sandboxer_ready()).accept(context)
 
-        return await SandboxClient.over(opened, clocks=tracer)
+        return await SandboxClient.connect_with(opened, clocks=tracer)
 
-    async def _sandboxer_ready(self) -> Sandboxer:
+    async def _sandboxer_ready(self) -> SimSandboxer:
         """Return a ready sandboxer, starting one if none is running."""
         found = self.sandboxer
         if found is None or not found.process.alive:
@@ -153,10 +153,10 @@ class SimNode:
             raise SandboxerUnavailable(f"the sandboxer of {self.name} did not start")
         return found
 
-    def _spawn_sandboxer(self) -> Sandboxer:
+    def _spawn_sandboxer(self) -> SimSandboxer:
         before = self.sandboxer.journal if self.sandboxer is not None else None
-        found = self.sandboxer = Sandboxer(
-            self.name, self.settings.cluster, self.kernel, before.process if before is not None else None, self._dice
+        found = self.sandboxer = SimSandboxer(
+            self.name, self.settings.cluster, self.kernel, before.process if before is not None else None, self._rng
         )
         found.process = self.host.spawn("sandboxer", found.main)
         return found
@@ -167,7 +167,7 @@ class SimNode:
         """Kill the agent, the sandboxer or both. `start` restarts the agent, and the agent restarts the sandboxer."""
         assert part in PARTS, f"no part {part!r}"
         if part != "sandboxer":
-            self.wanted = False
+            self.should_run = False
             if self.agent is not None and self.agent.alive:
                 self.agent.crash()
         if part != "agent" and self.sandboxer is not None and self.sandboxer.process.alive:
@@ -182,7 +182,7 @@ class SimNode:
 
     def stop_agent(self) -> None:
         """Shut the agent down gracefully, as SIGTERM does."""
-        self.wanted = False
+        self.should_run = False
         if self._stop is not None and self.agent is not None and self.agent.alive:
             self._stop.set()
 
@@ -196,7 +196,7 @@ class SimNode:
 
     def power_off(self) -> None:
         """Cut the power, killing everything and dropping unsynced data. `start` boots the machine again."""
-        self.wanted = False
+        self.should_run = False
         if self._kernel is not None and self.host.powered:
             self._kernel.power_off()
             self._kernel = None
@@ -206,7 +206,7 @@ class SimNode:
     def wipe(self) -> None:
         """Kill the agent and sandboxer and delete their identity and journal. Workloads may keep running."""
         self.crash("both")
-        for directory in (AGENT_DIRECTORY, DIRECTORY):
+        for directory in (AGENT_DIRECTORY, SANDBOXER_DIRECTORY):
             self.host.disks.wipe(directory)
 
     # -- internals ------------------------------------------------------------------------------
@@ -216,9 +216,9 @@ class SimNode:
         process = host.spawn("kernel", _forever)
         tracer = process.machine.tracer(self.name, "sim", roll_bytes=0, heartbeat_sample=0, meta={"process": "kernel"})
         context = copy_context()
-        context.run(LIFE.set, process.incarnation)
-        dice = world.stream(f"kernel:{host.boot_id}")
-        return Kernel(self.name, host.boot_id, _Timers(host, context), dice, tracer, self.traits, self.store.write)
+        context.run(INCARNATION.set, process.incarnation)
+        rng = world.stream(f"kernel:{host.boot_id}")
+        return Kernel(self.name, host.boot_id, _Timers(host, context), rng, tracer, self.traits, self.store.write)
 
 
 class _Timers:

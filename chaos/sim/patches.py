@@ -19,8 +19,8 @@ import aiohappyeyeballs.impl
 import aiohttp.connector
 from aiohttp.client_proto import ResponseHandler
 
-from chaos.sim.handles import NUMBERS, SimTask
-from chaos.sim.lives import LIFE
+from chaos.sim.handles import HASH_COUNTER, SimTask
+from chaos.sim.lives import INCARNATION
 from chaos.sim.streams import SimSocket
 
 if TYPE_CHECKING:
@@ -32,26 +32,26 @@ BOOT_CLOCKS: Final = frozenset(
 
 
 def _now_ns() -> int:
-    return LIFE.get().clock.now_ns()
+    return INCARNATION.get().clock.now_ns()
 
 
 def _wall_ns() -> int:
-    return LIFE.get().clock.wall_ns()
+    return INCARNATION.get().clock.wall_ns()
 
 
 def _now() -> float:
-    return LIFE.get().clock.now_ns() / 1e9
+    return INCARNATION.get().clock.now_ns() / 1e9
 
 
 def _wall() -> float:
-    return LIFE.get().clock.wall_ns() / 1e9
+    return INCARNATION.get().clock.wall_ns() / 1e9
 
 
-def _numbered(self: Any) -> int:
+def _deterministic_hash(self: Any) -> int:
     """Return a deterministic hash, for objects that libraries keep in sets."""
     number: int | None = self.__dict__.get("_sim_number")
     if number is None:
-        number = self.__dict__["_sim_number"] = NUMBERS.next()
+        number = self.__dict__["_sim_number"] = HASH_COUNTER.next()
     return number
 
 
@@ -67,18 +67,18 @@ class Patches:
         rng: Backs the global `random`, `os.urandom` and `uuid` functions.
     """
 
-    def __init__(self, loop: SimLoop, dice: random.Random) -> None:
+    def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
-        self._dice = dice
+        self._rng = rng
         self._undo: list[tuple[Any, str, Any]] = []
         self._state: Any = None
         self._cpu_clock: Callable[[int], int] = time.clock_gettime_ns
 
     def apply(self) -> None:
         """Install the patches."""
-        dice = self._dice
+        rng = self._rng
         self._state = random.getstate()
-        random.seed(dice.getrandbits(64))
+        random.seed(rng.getrandbits(64))
         for name, function in (
             ("time", _wall),
             ("time_ns", _wall_ns),
@@ -91,13 +91,13 @@ class Patches:
             ("sleep", _sleep),
         ):
             self._set(time, name, function)
-        self._set(os, "urandom", dice.randbytes)
-        self._set(random, "_urandom", dice.randbytes)
+        self._set(os, "urandom", rng.randbytes)
+        self._set(random, "_urandom", rng.randbytes)
         self._set(uuid, "uuid4", self._uuid)
         self._set(uuid, "uuid1", self._uuid)
         self._set(asyncio, "Task", SimTask)  # aiohttp calls it by name on Python 3.12 and later
         self._set(aiohttp.connector, "monotonic", _now)  # used for the age of DNS cache entries
-        self._set(ResponseHandler, "__hash__", _numbered)  # a connector keeps its connections in a set
+        self._set(ResponseHandler, "__hash__", _deterministic_hash)  # a connector keeps its connections in a set
         self._set(aiohappyeyeballs.impl, "socket", SimpleNamespace(socket=SimSocket))
 
     def undo(self) -> None:
@@ -119,4 +119,4 @@ class Patches:
         return _now_ns() if clock in BOOT_CLOCKS else self._cpu_clock(clock)
 
     def _uuid(self, *fields: Any) -> uuid.UUID:
-        return uuid.UUID(int=self._dice.getrandbits(128), version=4)
+        return uuid.UUID(int=self._rng.getrandbits(128), version=4)

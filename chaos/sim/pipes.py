@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from chaos.sim.handles import SimHandle
 from chaos.sim.links import Link
-from chaos.sim.lives import NS_PER_S, Life
+from chaos.sim.lives import NS_PER_S, Incarnation
 
 if TYPE_CHECKING:
-    from chaos.sim.net import Network
+    from chaos.sim.net import SimNetwork
 
 OPEN, DATA, FIN, RESET = 0, 1, 2, 3
 """Segment kinds: the client's first segment, payload, half-close and reset."""
@@ -21,10 +21,10 @@ RETRIES_MAX: Final = 15
 OVERHEAD_BYTES: Final = 64
 
 
-class End(Protocol):
+class PipeEnd(Protocol):
     """The interface of an endpoint that a pipe needs."""
 
-    incarnation: Life
+    incarnation: Incarnation
     context: Context
     host: Any
 
@@ -65,7 +65,7 @@ class Pipe:
         "waiting",
     )
 
-    def __init__(self, net: Network, near: End, far: End, link: Link, route: Link) -> None:
+    def __init__(self, net: SimNetwork, near: PipeEnd, far: PipeEnd, link: Link, route: Link) -> None:
         self._net = net
         self._loop = net.loop
         self._random = net.random
@@ -115,21 +115,21 @@ class Pipe:
         if self.stopped:
             return
         self.stopped, self.clear = True, False
-        self._recalled()
+        self._cancel_in_flight()
         self.waiting.clear()
-        self._retire()
+        self._detach()
 
     def silence(self) -> None:
         """Stop sending and retransmitting. Segments in flight still arrive."""
         self.clear = False
         self.stopped = True
         self.waiting.clear()
-        self._retire()
+        self._detach()
 
     def lose_flight(self) -> None:
         """Drop the segments in flight and queue them for retransmission."""
         if self.flight:
-            self._lose(self._recalled(), "cut")
+            self._lose(self._cancel_in_flight(), "cut")
 
     def link_changed(self, *, cut_now: bool) -> None:
         """React to a change in the impairments of the link or route."""
@@ -147,9 +147,9 @@ class Pipe:
     def _transmit(self, kind: int, data: Any) -> bool:
         """Send one segment; False if it is lost."""
         loop, link = self._loop, self.link
-        why = self._lost()
-        if why:
-            return self._lose_one(why, kind, data)
+        reason = self._loss_reason()
+        if reason:
+            return self._lose_one(reason, kind, data)
         at = loop.now
         for each in (link, self.route):
             at += each.base_ns + int(self._random() * each.span_ns)
@@ -159,17 +159,17 @@ class Pipe:
         self.flight.append(loop.at_root(at, self.far.context, self._arrive, kind, data))
         return True
 
-    def _lose_one(self, why: str, kind: int, data: Any) -> bool:
+    def _lose_one(self, reason: str, kind: int, data: Any) -> bool:
         """Drop a segment at send time. Return False if it will be retransmitted."""
-        self._net.dropped(why, self.link, 1)
+        self._net.dropped(reason, self.link, 1)
         if kind == RESET:
             return True  # resets are not retransmitted; the peer finds out when it next sends
         self.waiting.appendleft((kind, data))
         self.clear = False
-        self._wait()
+        self._schedule_retransmit()
         return False
 
-    def _lost(self) -> str:
+    def _loss_reason(self) -> str:
         """Decide whether a segment sent now is lost. Return the reason, or ""."""
         if self.link.cut or self.route.cut:
             return "cut"
@@ -181,11 +181,11 @@ class Pipe:
             return "loss"
         return ""
 
-    def _wait(self) -> None:
+    def _schedule_retransmit(self) -> None:
         if self._retry is None:
-            self._retry = self._loop.at_root(self._loop.now + self._rto_ns, _WORLD, self._again)
+            self._retry = self._loop.at_root(self._loop.now + self._rto_ns, _NO_PROCESS, self._retransmit)
 
-    def _again(self) -> None:
+    def _retransmit(self) -> None:
         """Retransmit after a timeout, or fail the connection after too many retries."""
         self._retry = None
         self._retries += 1
@@ -207,18 +207,18 @@ class Pipe:
         far = self.far
         halted = far.incarnation.halted
         if halted and not far.host.powered:
-            self._lose([(kind, data), *self._recalled()], "down")
+            self._lose([(kind, data), *self._cancel_in_flight()], "down")
             return
         self.route.arrived += 1
         if kind >= FIN:
             self.clear, self.stopped = False, True
-            self._retire()
+            self._detach()
         if halted:
             far.arrive_halted(kind, data)
         else:
             far.arrive(kind, data)
 
-    def _recalled(self) -> list[tuple[int, Any]]:
+    def _cancel_in_flight(self) -> list[tuple[int, Any]]:
         """Cancel and return the segments in flight."""
         segments = [timer._args for timer in self.flight]
         for timer in self.flight:
@@ -226,15 +226,15 @@ class Pipe:
         self.flight.clear()
         return segments
 
-    def _lose(self, segments: list[tuple[int, Any]], why: str) -> None:
+    def _lose(self, segments: list[tuple[int, Any]], reason: str) -> None:
         """Drop segments and put them at the front of the retransmission queue."""
-        self._net.dropped(why, self.link, len(segments))
+        self._net.dropped(reason, self.link, len(segments))
         if not self.stopped:
             self.waiting.extendleft(reversed(segments))
             self.clear = False
-            self._wait()
+            self._schedule_retransmit()
 
-    def _retire(self) -> None:
+    def _detach(self) -> None:
         if self._retry is not None:
             self._retry.cancel()
             self._retry = None
@@ -242,7 +242,7 @@ class Pipe:
         self.route.pipes.pop(self, None)
 
 
-_WORLD: Final = Context()
+_NO_PROCESS: Final = Context()
 """An empty context for callbacks that belong to no process."""
 
 

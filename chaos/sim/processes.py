@@ -7,7 +7,7 @@ from typing import Any, Protocol
 from chaos.sim.programs import Program
 
 
-class Emits(Protocol):
+class KernelTracer(Protocol):
     """The part of a tracer that is used."""
 
     def emit(self, kind: str, /, **fields: Any) -> object:
@@ -39,7 +39,7 @@ class Timers(Protocol):
         ...
 
 
-class Traits:
+class KernelFeatures:
     """Optional kernel features.
 
     Attributes:
@@ -88,8 +88,8 @@ class Workload:
     program: Program
     main: Process | None = None
     running: bool = False
-    left: int = 0
+    live_count: int = 0
     """Number of live processes, including the main one."""
-    memory_gone: bool = False
+    oom_killed: bool = False
     command: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)

@@ -43,13 +43,13 @@ class Program(Struct, frozen=True):
     """Interval between writes to the external store, or 0 for no writes."""
 
 
-def program_of(command: tuple[str, ...], dice: Random) -> Program | None:
+def program_of(command: tuple[str, ...], rng: Random) -> Program | None:
     """Return the behaviour of `command`, or None if the executable does not exist."""
     name = command[0].rpartition("/")[2]
     if command[0] == MISSING:
         return None
     if command[0] == RUN:
-        return _drawn(command, dice)
+        return _draw_program(command, rng)
     if name in ("true", "false"):
         return Program(MS_NS, 0 if name == "true" else 1)
     if name == "sleep" and len(command) == 2 and command[1].replace(".", "", 1).isdigit():
@@ -57,21 +57,21 @@ def program_of(command: tuple[str, ...], dice: Random) -> Program | None:
     return Program(FOREVER_NS, 0)
 
 
-def _drawn(command: tuple[str, ...], dice: Random) -> Program:
-    runs, code, *words = (*command[1:], "0") if len(command) == 2 else command[1:]
+def _draw_program(command: tuple[str, ...], rng: Random) -> Program:
+    runs, code, *options = (*command[1:], "0") if len(command) == 2 else command[1:]
     runs_ns = FOREVER_NS if runs == "forever" else int(runs) * MS_NS
-    term = dice.choice((OBEYS, OBEYS, OBEYS, OBEYS, DIES, IGNORES))
-    term_ns = dice.choice((0, dice.randrange(50), dice.randrange(1_500))) * MS_NS
-    helpers = 1 if dice.random() < 0.15 else 0
-    oom_ns = dice.randrange(50, 4_000) * MS_NS if dice.random() < 0.02 else FOREVER_NS
+    term = rng.choice((OBEYS, OBEYS, OBEYS, OBEYS, DIES, IGNORES))
+    term_ns = rng.choice((0, rng.randrange(50), rng.randrange(1_500))) * MS_NS
+    helpers = 1 if rng.random() < 0.15 else 0
+    oom_ns = rng.randrange(50, 4_000) * MS_NS if rng.random() < 0.02 else FOREVER_NS
     effect_ns = EFFECT_EVERY_MS * MS_NS
-    for word in words:
-        if word in (OBEYS, DIES, IGNORES):
-            term, term_ns = word, 0
-        elif word in ("forks", "alone"):
-            helpers = 1 if word == "forks" else 0
-        elif word in ("oom", "lean"):
-            oom_ns = 50 * MS_NS if word == "oom" else FOREVER_NS
-        elif word == "quiet":
+    for option in options:
+        if option in (OBEYS, DIES, IGNORES):
+            term, term_ns = option, 0
+        elif option in ("forks", "alone"):
+            helpers = 1 if option == "forks" else 0
+        elif option in ("oom", "lean"):
+            oom_ns = 50 * MS_NS if option == "oom" else FOREVER_NS
+        elif option == "quiet":
             effect_ns = 0
     return Program(runs_ns, int(code), term, term_ns, helpers, oom_ns, effect_ns)

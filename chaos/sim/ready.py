@@ -17,24 +17,24 @@ PCT_CHOICES: Final = 4_000
 """Approximate number of scheduling decisions in a run. The change points are spread over this range."""
 PCT_FAIR: Final = 200
 """Every this many decisions the oldest handle runs, so that a busy-waiting task cannot starve the others."""
-PLAIN: Final = 0.5
+CALLBACK_PRIORITY: Final = 0.5
 """The priority of all plain callbacks, in the middle of the range for tasks."""
 
 
 class RandomOrder:
     """Pick a ready handle uniformly at random. If it is a plain callback, run the oldest plain callback instead."""
 
-    def __init__(self, dice: Random) -> None:
-        self._random = dice.random
+    def __init__(self, rng: Random) -> None:
+        self._random = rng.random
 
     def choose(self, ready: deque[Any]) -> SimHandle:
         """Remove and return the next handle."""
-        place = int(self._random() * len(ready))
-        if ready[place].task is None:
-            drawn, place = place, 0
-            while place < drawn and ready[place].task is not None:
-                place += 1
-        return _taken(ready, place)
+        index = int(self._random() * len(ready))
+        if ready[index].task is None:
+            drawn, index = index, 0
+            while index < drawn and ready[index].task is not None:
+                index += 1
+        return _pop_at(ready, index)
 
 
 class PctOrder:
@@ -44,10 +44,10 @@ class PctOrder:
     next is moved behind all others.
     """
 
-    def __init__(self, dice: Random) -> None:
-        self._random = dice.random
+    def __init__(self, rng: Random) -> None:
+        self._random = rng.random
         self._priorities: dict[int, float] = {}
-        self._changes = sorted((dice.randrange(PCT_CHOICES) for _ in range(PCT_CHANGES)), reverse=True)
+        self._changes = sorted((rng.randrange(PCT_CHOICES) for _ in range(PCT_CHANGES)), reverse=True)
         self._last = 1.0
         self._choices = 0
 
@@ -55,14 +55,14 @@ class PctOrder:
         """Remove and return the next handle."""
         self._choices += 1
         if self._choices % PCT_FAIR == 0:
-            return _taken(ready, 0)
+            return _pop_at(ready, 0)
         if self._changes and self._choices >= self._changes[-1]:
             self._changes.pop()
             task = ready[self._first(ready)].task
             if task is not None:
                 self._last += 1.0
                 self._priorities[task.number] = self._last
-        return _taken(ready, self._first(ready))
+        return _pop_at(ready, self._first(ready))
 
     def _first(self, ready: deque[Any]) -> int:
         """Return the index of the oldest handle with the lowest priority value."""
@@ -72,22 +72,22 @@ class PctOrder:
     def _priority(self, handle: SimHandle) -> float:
         task = handle.task
         if task is None:
-            return PLAIN
+            return CALLBACK_PRIORITY
         found = self._priorities.get(task.number)
         if found is None:
             found = self._priorities[task.number] = self._random()
         return found
 
 
-def _taken(ready: deque[Any], place: int) -> SimHandle:
-    handle: SimHandle = ready[place]
-    del ready[place]
+def _pop_at(ready: deque[Any], index: int) -> SimHandle:
+    handle: SimHandle = ready[index]
+    del ready[index]
     return handle
 
 
-def chooser(policy: Policy, dice: Random) -> Choose:
+def chooser(policy: Policy, rng: Random) -> Choose:
     """Return the selection function for a policy."""
     if policy == "fifo":
         return deque.popleft
     assert policy in ("random", "pct"), f"unknown policy {policy!r}"
-    return (RandomOrder if policy == "random" else PctOrder)(dice).choose
+    return (RandomOrder if policy == "random" else PctOrder)(rng).choose

@@ -13,14 +13,14 @@ from typing import Any
 
 import msgspec
 
-from cluster.trace import opening
+from cluster.trace import meta_event
 
 Record = tuple[int, int, int, int, str, dict[str, Any]]
 """(sequence number, Unix nanoseconds, Lamport clock, hybrid clock, kind, fields)."""
-Life = tuple[str, str]
+ProcessKey = tuple[str, str]
 
 
-class LifeSink:
+class MemorySink:
     """The trace sink of one process incarnation."""
 
     __slots__ = ("lost", "put", "records")
@@ -43,52 +43,52 @@ class Recording:
 
     def __init__(self, meta: dict[str, Any] | None = None) -> None:
         self.meta = meta or {}
-        self._lives: dict[Life, LifeSink] = {}
-        self._openings: dict[Life, dict[str, Any]] = {}
+        self._sinks: dict[ProcessKey, MemorySink] = {}
+        self._headers: dict[ProcessKey, dict[str, Any]] = {}
 
-    def sink(self, node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> LifeSink:
+    def sink(self, node: str, incarnation: str, wall_ns: int, meta: dict[str, Any]) -> MemorySink:
         """Create the sink for a new process incarnation."""
-        life = (node, incarnation)
-        assert life not in self._lives, "incarnation ids must be unique"
-        sink = self._lives[life] = LifeSink()
-        self._openings[life] = opening(node, incarnation, wall_ns, {**meta, **self.meta, "whole": True})
+        key = (node, incarnation)
+        assert key not in self._sinks, "incarnation ids must be unique"
+        sink = self._sinks[key] = MemorySink()
+        self._headers[key] = meta_event(node, incarnation, wall_ns, {**meta, **self.meta, "whole": True})
         return sink
 
     @property
-    def lives(self) -> dict[Life, list[Record]]:
+    def records_by_process(self) -> dict[ProcessKey, list[Record]]:
         """The records of each (node, incarnation), in the form that the checkers accept."""
-        return {life: sink.records for life, sink in self._lives.items()}
+        return {key: sink.records for key, sink in self._sinks.items()}
 
     @property
     def events(self) -> int:
         """The total number of records."""
-        return sum(len(sink.records) for sink in self._lives.values())
+        return sum(len(sink.records) for sink in self._sinks.values())
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Free all records without waiting for the garbage collector."""
-        for sink in self._lives.values():
+        for sink in self._sinks.values():
             sink.records.clear()
 
     def write(self, directory: Path) -> None:
         """Write one JSON Lines file per incarnation, in the format that `skerry trace` reads."""
         directory.mkdir(parents=True, exist_ok=True)
-        for node, incarnation in self._lives:
+        for node, incarnation in self._sinks:
             with (directory / f"{node}-{incarnation}.jsonl").open("wb") as file:
                 file.writelines(self._lines((node, incarnation)))
 
     def digest(self) -> str:
         """Return a SHA-256 hash of the whole trace. Two runs are identical if their digests match."""
         found = hashlib.sha256()
-        for node, incarnation in self._lives:
+        for node, incarnation in self._sinks:
             found.update(f"{node}-{incarnation}\n".encode())
             for line in self._lines((node, incarnation)):
                 found.update(line)
         return found.hexdigest()
 
-    def _lines(self, life: Life) -> Iterator[bytes]:
+    def _lines(self, key: ProcessKey) -> Iterator[bytes]:
         encode = msgspec.json.Encoder(enc_hook=str).encode
-        node, incarnation = life
-        yield encode(self._openings[life]) + b"\n"
-        for i, wall_ns, lc, hlc, kind, fields in self._lives[life].records:
+        node, incarnation = key
+        yield encode(self._headers[key]) + b"\n"
+        for i, wall_ns, lc, hlc, kind, fields in self._sinks[key].records:
             common = {"i": i, "t": round(wall_ns / 1e9, 6), "n": node, "inc": incarnation, "lc": lc, "hlc": hlc}
             yield encode({**common, "k": kind, **fields}) + b"\n"

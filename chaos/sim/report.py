@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from chaos.errors import ChaosError
 
-TASKS_TOLD_MAX: Final = 60
+TASKS_SHOWN_MAX: Final = 60
 
 
 class Deadlock(ChaosError):
@@ -14,7 +14,9 @@ class Deadlock(ChaosError):
     code = "sim-deadlock"
 
     def __init__(self, now_ns: int, waiting: list[str]) -> None:
-        super().__init__(f"deadlock at {now_ns / 1e9:.9f} s: nothing is ready and no timer is set\n" + _told(waiting))
+        super().__init__(
+            f"deadlock at {now_ns / 1e9:.9f} s: nothing is ready and no timer is set\n" + _format_tasks(waiting)
+        )
 
 
 class Livelock(ChaosError):
@@ -24,14 +26,15 @@ class Livelock(ChaosError):
 
     def __init__(self, now_ns: int, handle: Any, waiting: list[str]) -> None:
         super().__init__(
-            f"livelock at {now_ns / 1e9:.9f} s: time does not pass; the last step was {handle!r}\n" + _told(waiting)
+            f"livelock at {now_ns / 1e9:.9f} s: time does not pass; the last step was {handle!r}\n"
+            + _format_tasks(waiting)
         )
 
 
 def waiting_tasks(loop: asyncio.AbstractEventLoop) -> list[str]:
     """Describe each unfinished task of a live process: its process, name, stack and what it awaits."""
     tasks = [task for task in asyncio.all_tasks(loop) if not _is_dead(task)]
-    return [_line(task) for task in sorted(tasks, key=lambda each: getattr(each, "number", 0))]
+    return [_describe_task(task) for task in sorted(tasks, key=lambda each: getattr(each, "number", 0))]
 
 
 def _is_dead(task: asyncio.Task[Any]) -> bool:
@@ -39,10 +42,10 @@ def _is_dead(task: asyncio.Task[Any]) -> bool:
     return incarnation is not None and incarnation.dead
 
 
-def _line(task: asyncio.Task[Any]) -> str:
+def _describe_task(task: asyncio.Task[Any]) -> str:
     incarnation = getattr(task, "incarnation", None)
     frames, awaited = _stack(task.get_coro())
-    what = "" if awaited is None else f", awaiting {_named(awaited)}"
+    what = "" if awaited is None else f", awaiting {_describe_awaited(awaited)}"
     return (
         f"  {incarnation.name if incarnation else '?'} · {task.get_name()}: {' → '.join(frames) or 'not started'}{what}"
     )
@@ -61,12 +64,12 @@ def _stack(coroutine: Any) -> tuple[list[str], Any]:
     return frames, None
 
 
-def _named(awaited: Any) -> str:
+def _describe_awaited(awaited: Any) -> str:
     if isinstance(awaited, asyncio.Task):
         return f"task {awaited.get_name()}"
     return type(awaited).__name__
 
 
-def _told(waiting: list[str]) -> str:
-    more = len(waiting) - TASKS_TOLD_MAX
-    return "\n".join(waiting[:TASKS_TOLD_MAX]) + (f"\n  … and {more} more" if more > 0 else "")
+def _format_tasks(waiting: list[str]) -> str:
+    more = len(waiting) - TASKS_SHOWN_MAX
+    return "\n".join(waiting[:TASKS_SHOWN_MAX]) + (f"\n  … and {more} more" if more > 0 else "")

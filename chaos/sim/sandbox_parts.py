@@ -5,14 +5,14 @@ from contextvars import Context
 from typing import Any
 
 from agents.sandboxer import protocol
-from agents.sandboxer.network import Connection
+from agents.sandboxer.network import NetworkAttachment
 from chaos.sim.handles import SimHandle
 from chaos.sim.host import ProcessHost
 from chaos.sim.syscalls import Syscalls
 from cluster.trace import Tracer
 
 
-class Loop:
+class SandboxerLoop:
     """The sandboxer's event loop interface, on top of the simulated loop.
 
     Its timers follow the machine's clock even if the drift changes after they are set, as kernel timers do. Otherwise a
@@ -29,8 +29,8 @@ class Loop:
         self._calls = calls
         self._timers: dict[int, tuple[int, Callable[[], None], SimHandle]] = {}
         """(deadline, callback, loop timer) by timer id."""
-        self._set = 0
-        self._clock.on_rate = self._set_anew
+        self._last_timer_id = 0
+        self._clock.on_rate = self._reschedule_timers
 
     def now_ns(self) -> int:
         """Return the machine's time, including the time spent in the current step."""
@@ -50,8 +50,8 @@ class Loop:
 
     def call_at(self, time_ns: int, callback: Callable[[], None]) -> None:
         """Run `callback` at a time on the machine's clock."""
-        self._set += 1
-        self._set_timer(self._set, time_ns, callback)
+        self._last_timer_id += 1
+        self._set_timer(self._last_timer_id, time_ns, callback)
 
     def _set_timer(self, number: int, time_ns: int, callback: Callable[[], None]) -> None:
         when_ns = self._loop.now + self._clock.true_delay_ns(max(0, time_ns - self._clock.now_ns()))
@@ -62,13 +62,13 @@ class Loop:
         del self._timers[number]
         self._guarded(callback)
 
-    def _set_anew(self) -> None:
+    def _reschedule_timers(self) -> None:
         for number, (time_ns, callback, timer) in list(self._timers.items()):
             timer.cancel()
             self._set_timer(number, time_ns, callback)
 
 
-class Outputs:
+class NullOutputs:
     """A stub for workload output, which is not simulated. Each directory is named after its cgroup."""
 
     parent = "/"
@@ -80,7 +80,7 @@ class Outputs:
         """Return the output directory of an attempt."""
         return f"/{protocol.OUTPUT_DIRECTORY}/{name}"
 
-    def work(self, name: str) -> str:
+    def work_dir(self, name: str) -> str:
         """Return the working directory of an attempt."""
         return self.path(name)
 
@@ -88,9 +88,9 @@ class Outputs:
         """Return no directory owners."""
         return {}
 
-    def open(self, name: str, user: int) -> tuple[int, int]:
+    def open(self, name: str, uid: int) -> tuple[int, int]:
         """Return dummy descriptors for stdout and stderr."""
-        return self._calls.plain(), self._calls.plain()
+        return self._calls.open_dummy(), self._calls.open_dummy()
 
     def watch(self, name: str) -> None:
         """Do nothing."""
@@ -101,7 +101,7 @@ class Outputs:
     def discard(self, name: str) -> None:
         """Do nothing."""
 
-    def bound_all(self) -> None:
+    def trim_all(self) -> None:
         """Do nothing."""
 
 
@@ -110,9 +110,9 @@ class HostNetwork:
 
     helper_pid = 0
 
-    def connect(self, name: str, asked: str, ports: tuple[tuple[int, int], ...]) -> Connection:
+    def connect(self, name: str, mode: str, ports: tuple[tuple[int, int], ...]) -> NetworkAttachment:
         """Return a connection to the host's network."""
-        return Connection(own=False)
+        return NetworkAttachment(own_namespace=False)
 
     def disconnect(self, name: str) -> None:
         """Do nothing."""
@@ -120,7 +120,7 @@ class HostNetwork:
     def adopt(self, name: str, record: dict[str, Any]) -> None:
         """Do nothing."""
 
-    def clean(self) -> None:
+    def remove_stale(self) -> None:
         """Do nothing."""
 
 

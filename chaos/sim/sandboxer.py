@@ -15,44 +15,46 @@ from typing import Any, Final
 
 from agents.sandboxer import adoption, protocol
 from agents.sandboxer import events as ev
-from agents.sandboxer.core import Core
+from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.journal_file import LOCK_WAIT_S
-from agents.sandboxer.requests import Desk
+from agents.sandboxer.requests import RequestHandler
 from agents.sandboxer.runtime import Runtime
-from chaos.sim.host import Process, ProcessHost
-from chaos.sim.journal import DIRECTORY, Journal, read_journal, rewrite_journal
+from chaos.sim.host import SimProcess, ProcessHost
+from chaos.sim.journal import SANDBOXER_DIRECTORY, SimJournal, read_journal, rewrite_journal
 from chaos.sim.kernel import Kernel
-from chaos.sim.lives import Life
-from chaos.sim.local_socket import AgentEnd, End, connect
-from chaos.sim.sandbox_parts import HostNetwork, Loop, Outputs, SandboxTracer
-from chaos.sim.syscalls import Died, Syscalls
+from chaos.sim.lives import Incarnation
+from chaos.sim.local_socket import AgentEnd, SocketEnd, connect
+from chaos.sim.sandbox_parts import HostNetwork, SandboxerLoop, NullOutputs, SandboxTracer
+from chaos.sim.syscalls import SimulatedCrash, Syscalls
 
 START_S: Final = (0.03, 0.15)
 INCARNATION_BYTES: Final = 8
 
 
-class Sandboxer:
+class SimSandboxer:
     """One incarnation of a node's sandboxer. `main` is its entry point, and `ready` resolves once it accepts
     clients.
     """
 
-    def __init__(self, node: str, cluster: str, kernel: Kernel, before: Process | None, dice: Random) -> None:
+    def __init__(
+        self, node: str, cluster: str, kernel: Kernel, previous_writer: SimProcess | None, rng: Random
+    ) -> None:
         self.node = node
         self.cluster = cluster
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.process: Process
-        self.journal: Journal | None = None
+        self.process: SimProcess
+        self.journal: SimJournal | None = None
         self._kernel = kernel
-        self._before = before
-        self._dice = dice
-        self._busy: deque[Callable[[], None]] = deque()
+        self._previous_writer = previous_writer
+        self._rng = rng
+        self._queue: deque[Callable[[], None]] = deque()
         """Callbacks queued while the current step is still consuming virtual time."""
-        self._clients: dict[int, End] = {}
+        self._clients: dict[int, SocketEnd] = {}
         self._next_client = 1
         self._context: Context
-        self._incarnation: Life
+        self._incarnation: Incarnation
         self._calls: Syscalls | None = None
-        self._desk: Desk
+        self._desk: RequestHandler
         self._tracer: SandboxTracer
         self._ended = False
 
@@ -61,62 +63,62 @@ class Sandboxer:
     async def main(self, host: ProcessHost) -> None:
         """Run until asked to shut down."""
         self._context, self._incarnation = copy_context(), host.incarnation
-        await asyncio.sleep(self._dice.uniform(*START_S))
-        await self._former_child()
+        await asyncio.sleep(self._rng.uniform(*START_S))
+        await self._wait_for_previous_writer()
         try:
             self._begin(host)
-        except Died:
+        except SimulatedCrash:
             return
         self.ready.set_result(None)
         await self._finished
 
-    async def _former_child(self) -> None:
+    async def _wait_for_previous_writer(self) -> None:
         """Wait for the previous sandboxer's journal writer to exit and release its file lock."""
-        if self._before is not None:
-            await asyncio.wait({self._before.exited}, timeout=LOCK_WAIT_S)
-            if not self._before.exited.done():
+        if self._previous_writer is not None:
+            await asyncio.wait({self._previous_writer.exited}, timeout=LOCK_WAIT_S)
+            if not self._previous_writer.exited.done():
                 raise OSError("the journal is still being written by another process")
 
     def _begin(self, host: ProcessHost) -> None:
         kernel = self._kernel
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        incarnation = host.dice.token(INCARNATION_BYTES).hex()
+        incarnation = host.rng.token(INCARNATION_BYTES).hex()
         tracer = host.tracer(self.node, "sim", roll_bytes=0, heartbeat_sample=0, meta={"process": "sandboxer"})
         self._tracer = SandboxTracer(tracer)
         calls = self._calls = Syscalls(kernel, self._defer, tracer, host.machine.world.stream)
-        kernel.groups.holder = calls
+        kernel.groups.supervisor = calls
         self._incarnation.sockets[self] = None
-        disk = host.disk(DIRECTORY)
+        disk = host.disk(SANDBOXER_DIRECTORY)
         recall = adoption.recover(kernel.groups, read_journal(disk).records, calls)
         rewrite_journal(disk, recall.records)
-        loop = Loop(host, self._context, self._guarded, calls)
-        self.journal = Journal(
+        loop = SandboxerLoop(host, self._context, self._enqueue, calls)
+        self.journal = SimJournal(
             host.machine,
             self._context,
             durable=lambda sequence: self._dispatch(ev.Journaled(sequence)),
             failed=lambda why: self._dispatch(ev.JournalFailed(why)),
             recovered=lambda: self._dispatch(ev.JournalRecovered()),
         )
-        core = Core(recall.memory, loop.now_ns())
-        self._desk = Desk(loop, core, self._hello(incarnation), self._send)
+        core = SandboxCore(recall.state, loop.now_ns())
+        self._desk = RequestHandler(loop, core, self._hello(incarnation), self._send)
         self._runtime = Runtime(
             loop=loop,
             core=core,
             backend=kernel.groups,
             journal=self.journal,
-            outputs=Outputs(calls),
+            outputs=NullOutputs(calls),
             tracer=self._tracer,
             network=HostNetwork(),
             kernel=calls,
             spawner=calls,
             environment={"SKERRY_NODE": self.node, "SKERRY_CLUSTER": self.cluster},
-            users=None,
-            recall=recall,
-            say=self._desk.say,
+            uid_allocator=None,
+            recovery=recall,
+            notify=self._desk.notify,
         )
         self.journal.open()
-        self._desk.open(self._runtime, self._finish)
-        self._runtime.begin()
+        self._desk.attach(self._runtime, self._finish)
+        self._runtime.start()
 
     def _hello(self, incarnation: str) -> dict[str, Any]:
         return {
@@ -137,7 +139,7 @@ class Sandboxer:
                 groups.remove(name)
             groups.remove_tree()
         for caller in finish.callers:
-            self._desk.answer(caller, {})
+            self._desk.respond(caller, {})
         for end in tuple(self._clients.values()):
             end.close()
         if not self._finished.done():
@@ -158,13 +160,13 @@ class Sandboxer:
     def accept(self, agent: Context) -> AgentEnd:
         """Connect an agent."""
         loop = self.process.host.world.loop
-        mine, theirs, incoming = connect(loop, self._dice, agent=agent, sandboxer=self._context)
+        agent_end, sandboxer_end, incoming = connect(loop, self._rng, agent=agent, sandboxer=self._context)
         number, self._next_client = self._next_client, self._next_client + 1
-        self._clients[number] = theirs
-        incoming.deliver = lambda message: self._guarded(lambda: self._take(number, message))
-        return mine
+        self._clients[number] = sandboxer_end
+        incoming.deliver = lambda message: self._enqueue(lambda: self._on_client_message(number, message))
+        return agent_end
 
-    def _take(self, number: int, message: dict[str, Any] | None) -> None:
+    def _on_client_message(self, number: int, message: dict[str, Any] | None) -> None:
         if message is None:
             self._drop(number)
             return
@@ -172,7 +174,7 @@ class Sandboxer:
             return
         self._tracer.observe(message.get("lc"), message.get("hlc"))
         try:
-            self._desk.take(number, message)
+            self._desk.handle(number, message)
         except protocol.ProtocolError:
             self._drop(number)
 
@@ -180,7 +182,7 @@ class Sandboxer:
         end = self._clients.pop(number, None)
         if end is not None:
             end.close()
-            self._desk.left(number)
+            self._desk.on_disconnect(number)
 
     def _send(self, number: int, message: dict[str, Any]) -> None:
         end = self._clients.get(number)
@@ -196,41 +198,41 @@ class Sandboxer:
         self._calls.die_at(step, self.process.crash)
 
     def _defer(self, callback: Callable[[], None]) -> None:
-        self.process.host.world.loop.call_soon(self._guarded, callback, context=self._context)
+        self.process.host.world.loop.call_soon(self._enqueue, callback, context=self._context)
 
-    def _guarded(self, callback: Callable[[], None]) -> None:
+    def _enqueue(self, callback: Callable[[], None]) -> None:
         """Run a callback once the previous step has finished. Every step of the sandboxer goes through here."""
-        self._busy.append(callback)
-        if len(self._busy) == 1:
-            self._steps()
+        self._queue.append(callback)
+        if len(self._queue) == 1:
+            self._run_steps()
 
-    def _steps(self) -> None:
+    def _run_steps(self) -> None:
         """Run queued steps until one consumes virtual time or the process dies."""
         calls = self._calls
         assert calls is not None, "the sandboxer has not started"
-        while self._busy and not self._incarnation.dead:
+        while self._queue and not self._incarnation.dead:
             try:
-                self._busy[0]()
-            except Died:
+                self._queue[0]()
+            except SimulatedCrash:
                 return
             except Exception:
                 self.process.crash()  # an uncaught exception also kills a real sandboxer
                 raise
             spent_ns, calls.spent_ns = calls.spent_ns, 0
             if spent_ns:
-                self._go_on_in(spent_ns)
+                self._continue_after(spent_ns)
                 return
-            self._busy.popleft()
+            self._queue.popleft()
 
-    def _go_on_in(self, spent_ns: int) -> None:
+    def _continue_after(self, spent_ns: int) -> None:
         host = self.process.host
 
-        def go_on() -> None:
-            self._busy.popleft()
-            self._steps()
+        def resume() -> None:
+            self._queue.popleft()
+            self._run_steps()
 
         loop = host.world.loop
-        loop.at(loop.now + host.clock.true_delay_ns(spent_ns), go_on, context=self._context)
+        loop.at(loop.now + host.clock.true_delay_ns(spent_ns), resume, context=self._context)
 
     def _dispatch(self, event: ev.Event) -> None:
-        self._guarded(lambda: self._runtime.dispatch(event))
+        self._enqueue(lambda: self._runtime.dispatch(event))

@@ -12,10 +12,10 @@ from random import Random
 from typing import Any, Final
 
 from chaos.errors import SelectorUnresolved
-from chaos.links import Matrix, Pair, proxy_name
+from chaos.links import LinkMatrix, Pair, proxy_name
 from chaos.scenario.backend import Backend, Emitter
 from chaos.scenario.model import Scenario
-from chaos.scenario.runner import Run, RunResult, Say, judge, silent
+from chaos.scenario.runner import Run, RunResult, Progress, evaluate_run, silent
 from chaos.sim.api import SimApi
 from chaos.sim.cluster import SimCluster
 from chaos.sim.host import ProcessHost
@@ -25,13 +25,13 @@ from chaos.sim.recording import Recording
 from chaos.sim.swarm.configs import API_TOKEN, TRACE, api_address
 from chaos.sim.swarm.profile import (
     MIB,
-    ClockShape,
-    LeaseShape,
-    MachineShape,
-    NodeShape,
+    ClockProfile,
+    LeaseProfile,
+    MachineProfile,
+    NodeProfile,
     Profile,
-    RaftShape,
-    Spread,
+    RaftProfile,
+    Range,
     Transport,
 )
 from chaos.sim.world import World
@@ -46,7 +46,7 @@ SETTLE_S: Final = 1.0
 
 
 def run_scenario(
-    scenario: Scenario, *, seed: int | None = None, out: Path, transport: Transport = "direct", say: Say = silent
+    scenario: Scenario, *, seed: int | None = None, out: Path, transport: Transport = "direct", say: Progress = silent
 ) -> RunResult:
     """Run one scenario in a new simulation and check its trace.
 
@@ -60,10 +60,10 @@ def run_scenario(
     chosen = scenario.seed if seed is None else seed
     profile = scenario_profile(scenario, chosen, transport)
     recording = Recording({"seed": chosen, "backend": "sim", "scenario": scenario.name})
-    latency_ns = (profile.latency_us.least * US, profile.latency_us.most * US)
+    latency_ns = (profile.latency_us.low * US, profile.latency_us.high * US)
     runs: list[Run] = []
     with quiet_log(), World(chosen, transport=transport, latency_ns=latency_ns, recording=recording) as world:
-        desk = world.host(CLIENT)
+        client_host = world.host(CLIENT)
 
         async def main(machine: ProcessHost) -> None:
             tracer = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
@@ -71,13 +71,13 @@ def run_scenario(
             async with machine.network.client() as client:
                 api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
                 backend = Backend("sim", api, SimLinks(cluster, tracer), SimProcesses(cluster), tracer)
-                dice = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
-                run = Run(scenario, backend, f"c{tracer.incarnation}", dice, say)
+                rng = Random(f"scenario:{chosen}")  # noqa: S311  deterministic on purpose
+                run = Run(scenario, backend, f"c{tracer.incarnation}", rng, say)
                 runs.append(run)
                 cluster.start()
-                await run.carry_out()
+                await run.execute()
 
-        process = desk.spawn("scenario", main)
+        process = client_host.spawn("scenario", main)
 
         async def harness() -> None:
             await process.exited
@@ -85,24 +85,24 @@ def run_scenario(
 
         world.run(harness())
     recording.write(out)
-    return judge(scenario, trace_of(recording.lives), runs[0], str(out))
+    return evaluate_run(scenario, trace_of(recording.records_by_process), runs[0], str(out))
 
 
 def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Profile:
     """Return a healthy cluster profile of the scenario's size, with production's default settings."""
     raft, lease, agent = RaftSection(), LeaseSection(), AgentSection()
     shape = scenario.cluster
-    calm = ClockShape(0, 0)
-    sync = Spread(100, 1_000)
-    node = NodeShape(cpu_millicores=4_000, memory_bytes=4_096 * MIB, labels={}, taints=())
+    exact_clock = ClockProfile(0, 0)
+    sync = Range(100, 1_000)
+    node = NodeProfile(cpu_millicores=4_000, memory_bytes=4_096 * MIB, labels={}, taints=())
     return Profile(
         seed=seed,
         transport=transport,
         policy="fifo",
-        replicas=tuple(MachineShape(f"n{number + 1}", calm, sync, False) for number in range(shape.replicas)),
-        agents=tuple(MachineShape(f"a{number + 1}", calm, sync, False) for number in range(shape.agents)),
+        replicas=tuple(MachineProfile(f"n{number + 1}", exact_clock, sync, False) for number in range(shape.replicas)),
+        agents=tuple(MachineProfile(f"a{number + 1}", exact_clock, sync, False) for number in range(shape.agents)),
         nodes=(node,) * shape.agents,
-        raft=RaftShape(
+        raft=RaftProfile(
             read_lease_ms=raft.read_lease_ms,
             election_timeout_ms=raft.election_timeout_ms,
             snapshot_entries=raft.snapshot_entries,
@@ -111,8 +111,8 @@ def scenario_profile(scenario: Scenario, seed: int, transport: Transport) -> Pro
             snapshot_chunk_bytes=raft.snapshot_chunk_bytes,
             max_inflight_messages=raft.max_inflight_messages,
         ),
-        lease=LeaseShape(lease.duration_ms, lease.drift_ppm, lease.fence_margin_ms, agent.heartbeat_ms),
-        latency_us=Spread(100, 400),
+        lease=LeaseProfile(lease.duration_ms, lease.drift_ppm, lease.fence_margin_ms, agent.heartbeat_ms),
+        latency_us=Range(100, 400),
         loss_permille=0,
         safety_ms=0,
     )
@@ -128,13 +128,13 @@ class SimLinks:
         self._network = cluster.world.network
         self._trace = trace
         replicas, agents = cluster.replicas, cluster.agents
-        self._matrix = Matrix(
+        self._matrix = LinkMatrix(
             [(a, b) for a in replicas for b in replicas if a != b] + [(a, b) for a in agents for b in replicas]
         )
-        self._told: dict[str, tuple[Toxic, dict[Pair, int]]] = {}
+        self._active: dict[str, tuple[Toxic, dict[Pair, int]]] = {}
         """For each active fault, its toxic and each link's segment count when it began."""
 
-    async def matrix(self) -> Matrix:
+    async def matrix(self) -> LinkMatrix:
         """Return the cluster's links."""
         return self._matrix
 
@@ -149,11 +149,11 @@ class SimLinks:
 
     async def heal(self, fault: str) -> None:
         """Remove the impairments of `fault`."""
-        if fault in self._told:
-            toxic, links = self._told.pop(fault)
+        if fault in self._active:
+            toxic, links = self._active.pop(fault)
             for pair, before in links.items():
                 now = self._network.route(*pair).arrived
-                self._tell("heal", fault, pair, toxic, {"bytes_forwarded": now, "bytes_since_fault": now - before})
+                self._emit("heal", fault, pair, toxic, {"bytes_forwarded": now, "bytes_since_fault": now - before})
         self._network.heal(fault)
 
     def _impair(self, fault: str, pairs: Sequence[Pair], impairment: Impairment, toxic: Toxic) -> None:
@@ -161,11 +161,11 @@ class SimLinks:
             raise SelectorUnresolved(f"fault {fault} affects no link", hint="name two different groups of nodes")
         self._network.impair(fault, pairs, impairment, routes=True)
         links = {pair: self._network.route(*pair).arrived for pair in pairs}
-        self._told[fault] = toxic, links
+        self._active[fault] = toxic, links
         for pair, before in links.items():
-            self._tell("fault", fault, pair, toxic, {"bytes_forwarded": before})
+            self._emit("fault", fault, pair, toxic, {"bytes_forwarded": before})
 
-    def _tell(self, kind: str, fault: str, pair: Pair, toxic: Toxic, counters: dict[str, int]) -> None:
+    def _emit(self, kind: str, fault: str, pair: Pair, toxic: Toxic, counters: dict[str, int]) -> None:
         name = proxy_name(pair)
         self._trace.emit(
             kind, id=f"{fault}@{name}", kind=toxic[0], target=name, args=toxic[1],
@@ -197,7 +197,7 @@ class SimProcesses:
         """Send SIGCONT."""
         process = self._cluster.process(name)
         if process is not None:
-            process.go_on()
+            process.resume()
 
     async def pids(self) -> dict[str, int]:
         """Return the running processes by name, each with the placeholder PID 1."""

@@ -16,18 +16,18 @@ def read_file(disk: Disk, name: str) -> bytes | None:
 
 def replace_file(disk: Disk, name: str, data: bytes) -> None:
     """Replace a file atomically and durably."""
-    aside = f"{name}.new"
-    if aside in disk.names():
-        disk.remove(aside)
-    file = disk.open(aside, create=True)
+    temporary = f"{name}.new"
+    if temporary in disk.names():
+        disk.remove(temporary)
+    file = disk.open(temporary, create=True)
     file.write_at(0, data)
     file.sync()
     file.close()
-    disk.rename(aside, name)
+    disk.rename(temporary, name)
     disk.sync_directory()
 
 
-class DiskHome:
+class SimAgentFiles:
     """An agent's data directory on a simulated disk."""
 
     NAME = "agent.json"

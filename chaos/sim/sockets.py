@@ -6,10 +6,10 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
 
-from chaos.sim.lives import LIFE, Life
+from chaos.sim.lives import INCARNATION, Incarnation
 from chaos.sim.loop import SimLoop
-from chaos.sim.net import Listener, Network
-from chaos.sim.streams import SimSocket, StreamEnd
+from chaos.sim.net import Listener, SimNetwork
+from chaos.sim.streams import SimSocket, StreamTransport
 
 
 class SimServer(asyncio.AbstractServer):
@@ -52,7 +52,7 @@ class SimServer(asyncio.AbstractServer):
 class NetLoop(SimLoop):
     """The simulated loop, extended with asyncio's methods for name resolution, connecting and listening."""
 
-    network: Network
+    network: SimNetwork
 
     async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> list[Any]:
         """Resolve a machine's name.
@@ -72,7 +72,7 @@ class NetLoop(SimLoop):
 
     async def sock_connect(self, sock: Any, address: Any) -> None:
         """Make a connection that `create_connection` takes over."""
-        end = cast(StreamEnd, await self.network.dial(address[0], address[1], _without_protocol))
+        end = cast(StreamTransport, await self.network.dial(address[0], address[1], _without_protocol))
         sock.local, sock.remote, sock.end = end.local, end.remote, end
 
     async def create_connection(
@@ -83,13 +83,13 @@ class NetLoop(SimLoop):
         *,
         sock: Any = None,
         **options: Any,
-    ) -> tuple[StreamEnd, Any]:
+    ) -> tuple[StreamTransport, Any]:
         """Connect, or take over what `sock_connect` connected."""
         assert not options.get("ssl"), "no TLS in the simulator"
         if sock is None:
             sock = SimSocket()
             await self.sock_connect(sock, (host, port))
-        end: StreamEnd = sock.end
+        end: StreamTransport = sock.end
         sock.end = None
         end.protocol = protocol = protocol_factory()
         protocol.connection_made(end)
@@ -103,16 +103,16 @@ class NetLoop(SimLoop):
     ) -> SimServer:
         """Listen on a port of the calling process's machine."""
         assert not options.get("ssl"), "no TLS in the simulator"
-        assert LIFE.get().host is not None, "spawn a process on a machine to listen"
+        assert INCARNATION.get().host is not None, "spawn a process on a machine to listen"
 
-        def accept(net: Network, incarnation: Life, context: Context) -> StreamEnd:
-            return StreamEnd(net, incarnation, context, protocol_factory)
+        def accept(net: SimNetwork, incarnation: Incarnation, context: Context) -> StreamTransport:
+            return StreamTransport(net, incarnation, context, protocol_factory)
 
         return SimServer(self.network.listen(int(port or 0), accept))
 
 
-def _without_protocol(net: Network, incarnation: Life, context: Context) -> StreamEnd:
+def _without_protocol(net: SimNetwork, incarnation: Incarnation, context: Context) -> StreamTransport:
     """Create a client endpoint that buffers incoming data until it has a protocol."""
-    end = StreamEnd(net, incarnation, context)
+    end = StreamTransport(net, incarnation, context)
     end.pause_reading()
     return end

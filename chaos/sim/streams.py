@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 from contextvars import Context
 from typing import Any, Final
 
-from chaos.sim.ends import EndBase
-from chaos.sim.lives import Life
-from chaos.sim.net import Network
+from chaos.sim.ends import Endpoint
+from chaos.sim.lives import Incarnation
+from chaos.sim.net import SimNetwork
 from chaos.sim.pipes import DATA, FIN, RESET
 
 KERNEL_BUFFER_BYTES: Final = 256 << 10
@@ -29,8 +29,8 @@ class SimSocket:
         self.proto = proto
         self.local: tuple[str, int] = ("0.0.0.0", 0)  # noqa: S104  unbound
         self.remote: tuple[str, int] | None = None
-        self.end: StreamEnd | None = None
-        self.of: StreamEnd | None = None
+        self.end: StreamTransport | None = None
+        self.of: StreamTransport | None = None
         """The transport that this socket belongs to."""
 
     def setblocking(self, flag: bool) -> None:
@@ -70,18 +70,18 @@ class SimSocket:
             self.end = None
 
 
-class StreamEnd(EndBase, asyncio.Transport):
+class StreamTransport(Endpoint, asyncio.Transport):
     """An asyncio transport for one end of a simulated TCP connection."""
 
     def __init__(
-        self, net: Network, incarnation: Life, context: Context, factory: Callable[[], Any] | None = None
+        self, net: SimNetwork, incarnation: Incarnation, context: Context, factory: Callable[[], Any] | None = None
     ) -> None:
         super().__init__()
         self.net = net
         self.incarnation = incarnation
         self.host = incarnation.host
         self.context = context
-        self.protocol: Any = _NOBODY
+        self.protocol: Any = _NULL_PROTOCOL
         self._factory = factory
         """Creates the server-side protocol once the connection is established."""
         self.gone = self.fin_sent = self.fin_received = False
@@ -105,14 +105,14 @@ class StreamEnd(EndBase, asyncio.Transport):
         if name == "sockname":
             return self.local
         if name == "socket":
-            twin = SimSocket()
-            twin.local, twin.remote, twin.of = self.local, self.remote, self
-            return twin
+            sock = SimSocket()
+            sock.local, sock.remote, sock.of = self.local, self.remote, self
+            return sock
         return default
 
     def is_closing(self) -> bool:
         """Return whether the transport is closed or the simulation has ended."""
-        return self.gone or self.net.over
+        return self.gone or self.net.closed
 
     def set_protocol(self, protocol: Any) -> None:
         """Replace the protocol."""
@@ -193,8 +193,8 @@ class StreamEnd(EndBase, asyncio.Transport):
         elif not self.fin_sent:
             self.fin_sent = True
             self.out.send(FIN, None)
-        self._settle()
-        self._lose(None)
+        self._release_if_closed()
+        self._schedule_connection_lost(None)
 
     def abort(self) -> None:
         """Reset the connection."""
@@ -206,7 +206,7 @@ class StreamEnd(EndBase, asyncio.Transport):
         else:
             self.out.reset()
         self.incarnation.sockets.pop(self, None)
-        self._lose(None)
+        self._schedule_connection_lost(None)
 
     # -- Endpoint -------------------------------------------------------------------------------
 
@@ -215,11 +215,11 @@ class StreamEnd(EndBase, asyncio.Transport):
         if self._reading_paused or self._inbox:
             self._inbox.append((kind, data))
         else:
-            self._take(kind, data)
+            self._dispatch(kind, data)
 
     def on_reset(self, error: OSError) -> None:
         """Report the broken connection to the protocol."""
-        self._lose(error)
+        self._schedule_connection_lost(error)
 
     def unread(self) -> bool:
         """Return whether data is buffered because reading is paused."""
@@ -236,9 +236,9 @@ class StreamEnd(EndBase, asyncio.Transport):
 
     def _pump(self) -> None:
         while self._inbox and not self._reading_paused and not self.gone:
-            self._take(*self._inbox.pop(0))
+            self._dispatch(*self._inbox.pop(0))
 
-    def _take(self, kind: int, data: Any) -> None:
+    def _dispatch(self, kind: int, data: Any) -> None:
         try:
             if kind == DATA:
                 payload = b"".join(data)
@@ -248,14 +248,14 @@ class StreamEnd(EndBase, asyncio.Transport):
                 if not self.protocol.eof_received():
                     self.close()
             else:
-                self.protocol = self._made()
+                self.protocol = self._create_protocol()
                 self.protocol.connection_made(self)
         except Exception as error:
             message = "fatal error: the protocol failed to handle incoming data"
             self.net.loop.call_exception_handler({"message": message, "exception": error, "transport": self})
             self.abort()
 
-    def _made(self) -> Any:
+    def _create_protocol(self) -> Any:
         assert self._factory is not None, "only server endpoints receive OPEN"
         return self._factory()
 
@@ -263,23 +263,23 @@ class StreamEnd(EndBase, asyncio.Transport):
         if not self.gone:
             self.protocol.resume_writing()
 
-    def _lose(self, error: Exception | None) -> None:
+    def _schedule_connection_lost(self, error: Exception | None) -> None:
         """Call `connection_lost` one nanosecond from now, after all ready callbacks.
 
         aiohttp's server relies on tasks started in `connection_made` running first. The delay preserves that under
         every scheduling policy.
         """
         loop = self.net.loop
-        loop.at(loop.now + 1, self._lost, error, context=self.context)
+        loop.at(loop.now + 1, self._connection_lost, error, context=self.context)
 
-    def _lost(self, error: Exception | None) -> None:
-        protocol, self.protocol = self.protocol, _NOBODY
-        if protocol is not _NOBODY:
+    def _connection_lost(self, error: Exception | None) -> None:
+        protocol, self.protocol = self.protocol, _NULL_PROTOCOL
+        if protocol is not _NULL_PROTOCOL:
             protocol.connection_lost(error)
 
 
-class _Nobody(asyncio.Protocol):
+class _NullProtocol(asyncio.Protocol):
     """A protocol that ignores events after the connection is lost."""
 
 
-_NOBODY: Final = _Nobody()
+_NULL_PROTOCOL: Final = _NullProtocol()

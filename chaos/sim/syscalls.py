@@ -11,23 +11,23 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from agents.sandboxer.birth import EXEC_MARK, FAILED_STATUS, WAITING_NAME, Plan
-from agents.sandboxer.events import Status
+from agents.sandboxer.birth import EXEC_MARK, FAILED_STATUS, PRE_EXEC_NAME, SpawnConfig
+from agents.sandboxer.events import ExitStatus
 from agents.sandboxer.linux import ProcessStat
-from chaos.sim.descriptors import Callback, Descriptor, Descriptors
+from chaos.sim.descriptors import Callback, Descriptor, DescriptorTable
 from chaos.sim.kernel import MS_NS, Kernel
-from chaos.sim.processes import Emits, Process, Workload
+from chaos.sim.processes import KernelTracer, Process, Workload
 from chaos.sim.programs import program_of
 
 EXEC_NS_MAX: Final = 3 * MS_NS
 GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED = "group-made", "forked", "recorded", "let-go", "waited"
-STEPS: Final = (GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED)
+CRASH_POINTS: Final = (GROUP_MADE, FORKED, RECORDED, LET_GO, WAITED)
 """Where a sandboxer can be crashed: before the fork, after the fork, after recording the PIDs on the cgroup, after
 allowing the exec, and between reaping a workload and journaling its exit status.
 """
 
 
-class Died(BaseException):
+class SimulatedCrash(BaseException):
     """Unwinds the sandboxer's stack at a crash point. Only the simulator catches it."""
 
 
@@ -41,14 +41,16 @@ class Syscalls:
         rng: Returns the RNG for a workload, keyed by allocation and epoch so that faults do not change its behaviour.
     """
 
-    def __init__(self, kernel: Kernel, defer: Callable[[Callback], None], tracer: Emits, dice: Callable[[str], Random]):
+    def __init__(
+        self, kernel: Kernel, defer: Callable[[Callback], None], tracer: KernelTracer, rng: Callable[[str], Random]
+    ):
         self._kernel = kernel
         self._tracer = tracer
-        self._dice = dice
-        self._open = Descriptors(defer)
+        self._rng = rng
+        self._descriptors = DescriptorTable(defer)
         self._waiting: dict[int, Process] = {}
         self._die_at = ""
-        self._on_death: Callback = _nothing
+        self._on_death: Callback = _noop
         self.dead = False
         self.spent_ns = 0
         """Virtual time consumed by the current step. Forking takes time and blocks the sandboxer."""
@@ -57,7 +59,7 @@ class Syscalls:
 
     def die_at(self, step: str, then: Callback) -> None:
         """Crash at the next crash point with this name, and call `then`."""
-        assert step in STEPS, f"unknown crash point {step!r}"
+        assert step in CRASH_POINTS, f"unknown crash point {step!r}"
         self._die_at, self._on_death = step, then
 
     def die(self) -> None:
@@ -67,18 +69,18 @@ class Syscalls:
         if self.dead:
             return
         self.dead = True
-        self._open.close_all()
+        self._descriptors.close_all()
         for process in list(self._waiting.values()):
-            self._kernel.end(process, FAILED_STATUS << 8, "exit")
+            self._kernel.terminate(process, FAILED_STATUS << 8, "exit")
         self._kernel.orphan(self)
 
     def watch(self, fd: int, callback: Callback) -> None:
         """Invoke `callback` for as long as `fd` is readable."""
-        self._open.watch(fd, callback)
+        self._descriptors.watch(fd, callback)
 
     def unwatch(self, fd: int) -> None:
         """Stop watching `fd`."""
-        self._open.unwatch(fd)
+        self._descriptors.unwatch(fd)
 
     def sync_from_kernel(self) -> None:
         """Order the kernel's past trace events before this process's future ones."""
@@ -111,13 +113,13 @@ class Syscalls:
 
     def signal(self, pidfd: int, number: int) -> bool:
         """Signal a process. Return False if it was already reaped."""
-        process = self._open.process(pidfd)
+        process = self._descriptors.process(pidfd)
         self.sync_to_kernel()
         return self._kernel.signal(process, number)
 
-    def wait(self, pidfd: int) -> Status | None:
+    def wait(self, pidfd: int) -> ExitStatus | None:
         """Reap a child and return its status, or None if it is still running."""
-        process = self._open.process(pidfd)
+        process = self._descriptors.process(pidfd)
         if process.parent is not self:
             raise ChildProcessError(10, "not a child")
         if process.alive:
@@ -125,38 +127,38 @@ class Syscalls:
         self._kernel.reap(process)
         self.sync_from_kernel()
         if process.workload is not None:
-            self._step(WAITED)
+            self._crash_point(WAITED)
         number = process.status & 0x7F
-        return Status(None, number) if number else Status(process.status >> 8, None)
+        return ExitStatus(None, number) if number else ExitStatus(process.status >> 8, None)
 
-    def told(self, pidfd: int) -> int | None:
+    def reaped_status(self, pidfd: int) -> int | None:
         """Return the wait status of a reaped process, if the kernel supports PIDFD_INFO_EXIT."""
-        process = self._open.process(pidfd)
+        process = self._descriptors.process(pidfd)
         self.sync_from_kernel()
         return process.status if process.reaped and self._kernel.traits.pidfd_exit_info else None
 
-    def sees_zombies(self) -> bool:
+    def can_read_zombie_status(self) -> bool:
         """Return True: a zombie's exit status is readable."""
         return True
 
     def read(self, fd: int, size: int) -> bytes:
         """Read from a pipe without blocking."""
-        descriptor = self._open.of(fd)
-        if not descriptor.said and not descriptor.ended:
+        descriptor = self._descriptors.get(fd)
+        if not descriptor.buffer and not descriptor.eof:
             raise BlockingIOError(11, "nothing to read")
-        data = bytes(descriptor.said[:size])
-        del descriptor.said[:size]
-        descriptor.pending = bool(descriptor.said) or descriptor.ended
+        data = bytes(descriptor.buffer[:size])
+        del descriptor.buffer[:size]
+        descriptor.pending = bool(descriptor.buffer) or descriptor.eof
         self.sync_from_kernel()
         return data
 
-    def take_event(self, fd: int) -> None:
+    def drain_eventfd(self, fd: int) -> None:
         """Clear a pending event."""
-        self._open.of(fd).pending = False
+        self._descriptors.get(fd).pending = False
 
     def close(self, fd: int) -> None:
         """Close a descriptor."""
-        self._open.close(fd)
+        self._descriptors.close(fd)
 
     def children(self) -> list[int]:
         """Return the PIDs of this process's children."""
@@ -170,32 +172,32 @@ class Syscalls:
 
     # -- the sandboxer's spawner interface ------------------------------------------------------
 
-    def spawn(self, plan: Plan) -> SimChild:
+    def spawn(self, config: SpawnConfig) -> SimChild:
         """Fork an init process and a main process that waits for permission to exec."""
-        self._step(GROUP_MADE)
+        self._crash_point(GROUP_MADE)
         self.spent_ns += self._kernel.fork_ns()
-        init = self._kernel.fork("skerry-init", self, dies_with=self if plan.die_with_parent else None)
+        init = self._kernel.fork("skerry-init", self, dies_with=self if config.die_with_parent else None)
         try:
-            main = self._kernel.fork(WAITING_NAME, self, init=init, group=_group_of(plan))
+            main = self._kernel.fork(PRE_EXEC_NAME, self, init=init, group=_group_of(config))
         except OSError:
-            self._kernel.end(init, FAILED_STATUS << 8, "exit")
+            self._kernel.terminate(init, FAILED_STATUS << 8, "exit")
             self._kernel.reap(init)
             raise
         self._waiting[main.pid] = main
-        report = self._open.add(Descriptor())
-        child = SimChild(self, plan, main, init, report, self._pidfd(main), self._pidfd(init))
-        main.watchers.append(lambda: self._main_ended(main, report))
-        self._step(FORKED)
+        report = self._descriptors.add(Descriptor())
+        child = SimChild(self, config, main, init, report, self._pidfd(main), self._pidfd(init))
+        main.watchers.append(lambda: self._on_main_exit(main, report))
+        self._crash_point(FORKED)
         return child
 
-    def let_go(self, child: SimChild) -> None:
+    def allow_exec(self, child: SimChild) -> None:
         """Allow the child to exec its program after a short random delay."""
-        self._step(RECORDED)
+        self._crash_point(RECORDED)
         self._waiting.pop(child.pid, None)
         env = child.plan.env
         key = f"{env['SKERRY_ALLOCATION']}:{env['SKERRY_EPOCH']}"
-        dice = self._dice(f"work:{key}")
-        program = program_of(child.plan.command, dice)
+        rng = self._rng(f"work:{key}")
+        program = program_of(child.plan.command, rng)
         token = env.get("SKERRY_FENCING_TOKEN", "")
 
         def execute() -> None:
@@ -203,23 +205,25 @@ class Syscalls:
                 return
             self.sync_to_kernel()
             if program is None:
-                self._open.say(child.report, EXEC_MARK + json.dumps({"why": "executing it: No such file"}).encode())
-                self._kernel.end(child.main, FAILED_STATUS << 8, "exit")
+                self._descriptors.feed(
+                    child.report, EXEC_MARK + json.dumps({"why": "executing it: No such file"}).encode()
+                )
+                self._kernel.terminate(child.main, FAILED_STATUS << 8, "exit")
                 return
-            self._open.say(child.report, EXEC_MARK)
+            self._descriptors.feed(child.report, EXEC_MARK)
             workload = Workload(env["SKERRY_ALLOCATION"], int(env["SKERRY_EPOCH"]), token, program)
             workload.command, workload.env = child.plan.command, env
             self._kernel.execute(child.main, workload, child.plan.command[0].rpartition("/")[2][:15])
-            self._open.hang_up(child.report)
+            self._descriptors.feed_eof(child.report)
 
-        self._kernel.timers.after(self.spent_ns + dice.randrange(EXEC_NS_MAX), execute)
-        self._step(LET_GO)
+        self._kernel.timers.after(self.spent_ns + rng.randrange(EXEC_NS_MAX), execute)
+        self._crash_point(LET_GO)
 
     def abandon(self, child: SimChild) -> None:
         """Kill and reap a child that has not exec'd."""
         self._waiting.pop(child.pid, None)
         for process in (child.main, child.init):
-            self._kernel.end(process, 9, "kill")
+            self._kernel.terminate(process, 9, "kill")
             self._kernel.reap(process)
         for fd in (child.report, child.pidfd, child.init_pidfd):
             self.close(fd)
@@ -232,32 +236,32 @@ class Syscalls:
         if self._kernel.traits.oom_groups or group is None:
             return -1
         descriptor = Descriptor()
-        fd = self._open.add(descriptor)
-        group.watchers.append(lambda: self._open.pend(fd, descriptor))
+        fd = self._descriptors.add(descriptor)
+        group.watchers.append(lambda: self._descriptors.mark_readable(fd, descriptor))
         return fd
 
-    def plain(self) -> int:
+    def open_dummy(self) -> int:
         """Open a dummy descriptor that never becomes readable."""
-        return self._open.add(Descriptor())
+        return self._descriptors.add(Descriptor())
 
     # -- internals ------------------------------------------------------------------------------
 
-    def _step(self, step: str) -> None:
+    def _crash_point(self, step: str) -> None:
         if self._die_at == step:
             self._die_at = ""
             self._on_death()
-            raise Died(step)
+            raise SimulatedCrash(step)
 
     def _pidfd(self, process: Process) -> int:
         descriptor = Descriptor(process=process, pending=not process.alive)
-        fd = self._open.add(descriptor)
-        process.watchers.append(lambda: self._open.pend(fd, descriptor))
+        fd = self._descriptors.add(descriptor)
+        process.watchers.append(lambda: self._descriptors.mark_readable(fd, descriptor))
         return fd
 
-    def _main_ended(self, main: Process, report: int) -> None:
+    def _on_main_exit(self, main: Process, report: int) -> None:
         """Signal EOF on the report pipe of a process that has exited."""
         self._waiting.pop(main.pid, None)
-        self._open.hang_up(report)
+        self._descriptors.feed_eof(report)
 
 
 class SimChild:
@@ -266,7 +270,7 @@ class SimChild:
     __slots__ = ("_calls", "init", "init_pid", "init_pidfd", "main", "pid", "pidfd", "plan", "report")
 
     def __init__(
-        self, calls: Syscalls, plan: Plan, main: Process, init: Process, report: int, pidfd: int, init_pidfd: int
+        self, calls: Syscalls, plan: SpawnConfig, main: Process, init: Process, report: int, pidfd: int, init_pidfd: int
     ) -> None:
         self._calls = calls
         self.plan = plan
@@ -278,19 +282,19 @@ class SimChild:
         self.init_pidfd = init_pidfd
         self.report = report
 
-    def go(self) -> None:
+    def allow_exec(self) -> None:
         """Allow the exec."""
-        self._calls.let_go(self)
+        self._calls.allow_exec(self)
 
-    def abandon(self) -> None:
+    def abort(self) -> None:
         """Kill the child before it execs."""
         self._calls.abandon(self)
 
 
-def _group_of(plan: Plan) -> str:
+def _group_of(plan: SpawnConfig) -> str:
     """Return the cgroup name, which equals the name of the output directory."""
     return plan.directory.rpartition("/")[2]
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing."""

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any, Final, Generic, TypeVar
 
 from chaos.sim.links import US
-from chaos.sim.lives import LIFE, Life
+from chaos.sim.lives import INCARNATION, Incarnation
 from chaos.sim.loop import SimLoop
 
 Item = TypeVar("Item")
@@ -22,7 +22,7 @@ WAKE_NS: Final = (2 * US, 40 * US)
 """Latency from the end of a work item until the event loop is notified."""
 
 
-class Storage:
+class DiskLatency:
     """The latency model of a machine's disk.
 
     Args:
@@ -31,9 +31,9 @@ class Storage:
         sync_ns: (min, max) duration of one work item.
     """
 
-    def __init__(self, loop: SimLoop, dice: Random, sync_ns: tuple[int, int] = SYNC_NS) -> None:
+    def __init__(self, loop: SimLoop, rng: Random, sync_ns: tuple[int, int] = SYNC_NS) -> None:
         self.loop = loop
-        self.random = dice.random
+        self.random = rng.random
         self.sync_ns = sync_ns
         self.extra_ns = 0
         """Extra latency per work item, to simulate a slow disk."""
@@ -43,8 +43,8 @@ class Storage:
 
     def draw_ns(self) -> int:
         """Draw the duration of the next work item."""
-        least, most = self.sync_ns
-        return least + self.extra_ns + int(self.random() * (most - least))
+        low, high = self.sync_ns
+        return low + self.extra_ns + int(self.random() * (high - low))
 
     def wake_ns(self) -> int:
         """Draw the latency of waking the event loop."""
@@ -61,7 +61,7 @@ class Storage:
         for worker, _ in stuck:
             worker.resume()
 
-    def forget(self) -> None:
+    def clear_blocked(self) -> None:
         """Drop the blocked work after a power loss."""
         self.stuck.clear()
 
@@ -70,7 +70,12 @@ class SimWorker(Generic[Item]):
     """One simulated thread. Implements Raft's `Worker` protocol."""
 
     def __init__(
-        self, storage: Storage, name: str, work: Callable[[Item], None], ended: Callable[[], None], incarnation: Life
+        self,
+        storage: DiskLatency,
+        name: str,
+        work: Callable[[Item], None],
+        ended: Callable[[], None],
+        incarnation: Incarnation,
     ) -> None:
         self._storage = storage
         self._loop = storage.loop
@@ -81,7 +86,7 @@ class SimWorker(Generic[Item]):
         self._queue: deque[Any] = deque()
         self._context: Context | None = None
         self._busy = False
-        self._heard_ns = 0
+        self._last_wakeup_ns = 0
 
     def start(self) -> None:
         """Start processing items."""
@@ -100,16 +105,16 @@ class SimWorker(Generic[Item]):
 
     def resume(self) -> None:
         """Resume after the disk was hung."""
-        self._loop.at(self._loop.now + self._storage.draw_ns(), self._do, context=self._context)
+        self._loop.at(self._loop.now + self._storage.draw_ns(), self._run_item, context=self._context)
 
     def _next(self) -> None:
         if self._busy or self._context is None or not self._queue:
             return
         self._busy = True
         delay_ns = 1 if self._queue[0] is None else self._storage.draw_ns()
-        self._loop.at(self._loop.now + delay_ns, self._do, context=self._context)
+        self._loop.at(self._loop.now + delay_ns, self._run_item, context=self._context)
 
-    def _do(self) -> None:
+    def _run_item(self) -> None:
         """Run the next item, whose latency has passed."""
         item = self._queue[0]
         if item is not None and self._storage.hung:
@@ -118,7 +123,7 @@ class SimWorker(Generic[Item]):
         self._queue.popleft()
         loop = self._loop
         assert loop.thread_delay is None, "simulated threads cannot nest"
-        loop.thread_delay = self._hear_ns
+        loop.thread_delay = self._next_wakeup_ns
         try:
             if item is None:
                 self._ended()
@@ -130,18 +135,18 @@ class SimWorker(Generic[Item]):
         if item is not None:
             self._next()
 
-    def _hear_ns(self) -> int:
+    def _next_wakeup_ns(self) -> int:
         """Return when the loop receives this thread's next callback, preserving their order."""
-        self._heard_ns = max(self._loop.now + self._storage.wake_ns(), self._heard_ns + 1)
-        return self._heard_ns
+        self._last_wakeup_ns = max(self._loop.now + self._storage.wake_ns(), self._last_wakeup_ns + 1)
+        return self._last_wakeup_ns
 
 
 class SimThreads:
     """The thread factory of one machine. Implements Raft's `Threads` protocol."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: DiskLatency) -> None:
         self._storage = storage
 
-    def worker(self, name: str, work: Callable[[Item], None], ended: Callable[[], None]) -> SimWorker[Item]:
+    def worker(self, name: str, work: Callable[[Item], None], on_exit: Callable[[], None]) -> SimWorker[Item]:
         """Create a worker without starting it."""
-        return SimWorker(self._storage, name, work, ended, LIFE.get())
+        return SimWorker(self._storage, name, work, on_exit, INCARNATION.get())

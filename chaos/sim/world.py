@@ -20,16 +20,16 @@ from random import Random
 from typing import Any, Final, Literal, Self, TypeVar
 
 from chaos.sim.clocks import SimClock, TrueClock
-from chaos.sim.handles import NUMBERS
+from chaos.sim.handles import HASH_COUNTER
 from chaos.sim.host import SimHost
 from chaos.sim.lives import NS_PER_S, ROOT
-from chaos.sim.logs import SILENT, Logs
-from chaos.sim.net import LATENCY_NS, Network
+from chaos.sim.logs import SILENT, LogCapture
+from chaos.sim.net import LATENCY_NS, SimNetwork
 from chaos.sim.patches import Patches
 from chaos.sim.ready import Policy
 from chaos.sim.recording import Recording
 from chaos.sim.sockets import NetLoop
-from chaos.sim.threads import SYNC_NS, Storage
+from chaos.sim.threads import SYNC_NS, DiskLatency
 
 T = TypeVar("T")
 Transport = Literal["direct", "http"]
@@ -71,16 +71,16 @@ class World:
         self.transport = transport
         self.recording = recording or Recording({"seed": seed, "backend": "simulator"})
         """The trace of everything that runs in it."""
-        NUMBERS.restart()
+        HASH_COUNTER.restart()
         self.loop = NetLoop(policy, self.stream("sched"))
         self.clock = TrueClock(self.loop)
-        self.network = self.loop.network = Network(self.loop, self.stream("net"), latency_ns=latency_ns, loss=loss)
-        self.logs = Logs(log_level, lambda: self.loop.now, self.loop.call_exception_handler)
+        self.network = self.loop.network = SimNetwork(self.loop, self.stream("net"), latency_ns=latency_ns, loss=loss)
+        self.logs = LogCapture(log_level, lambda: self.loop.now, self.loop.call_exception_handler)
         self.hosts: dict[str, SimHost] = {}
         self._clocks = self.stream("clock")
         self._patches = Patches(self.loop, self.stream("global"))
         self._open = False
-        self._collects = gc.isenabled()
+        self._gc_was_enabled = gc.isenabled()
         """Whether the garbage collector was enabled. If not, the caller manages it across many worlds."""
 
     def stream(self, name: str) -> Random:
@@ -109,32 +109,32 @@ class World:
             return
         self._open = False
         try:
-            self._bury()
+            self._destroy()
         finally:
             self.logs.undo()
             self._patches.undo()
             ROOT.clock = self._root_clock
             asyncio.set_event_loop(None)
-            if self._collects:
+            if self._gc_was_enabled:
                 gc.enable()
 
-    def _bury(self) -> None:
+    def _destroy(self) -> None:
         """Destroy all tasks and machines.
 
         Python cannot free a suspended coroutine without running its `finally` blocks. So all processes are marked dead
         first, and errors and warnings are suppressed.
         """
         for name in self.hosts:
-            self.hosts[name].vanish()  # a local variable holding a host would keep the whole world alive
-        hook, sys.unraisablehook = sys.unraisablehook, _unheard
+            self.hosts[name].shut_down()  # a local variable holding a host would keep the whole world alive
+        hook, sys.unraisablehook = sys.unraisablehook, _ignore_unraisable
         disabled = logging.root.manager.disable
         logging.disable()
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                self.loop.bury()
+                self.loop.destroy()
                 self.hosts.clear()
-                self.network.forget()
+                self.network.shut_down()
                 gc.collect()
         finally:
             sys.unraisablehook = hook
@@ -154,7 +154,7 @@ class World:
         """Add a machine."""
         boot_ns = self._clocks.randrange(BOOT_NS_MAX)
         clock = SimClock(self.loop, boot_ns=boot_ns, wall_offset_ns=wall_offset_ns, rate_ppm=rate_ppm)
-        storage = Storage(self.loop, self.stream(f"disk:{name}"), sync_ns)
+        storage = DiskLatency(self.loop, self.stream(f"disk:{name}"), sync_ns)
         host = self.hosts[name] = SimHost(self, name, clock=clock, storage=storage, torn=torn)
         return host
 
@@ -179,5 +179,5 @@ class World:
         self.run(self.loop.sleep_until(self.loop.now + int(seconds * NS_PER_S)))
 
 
-def _unheard(*anything: Any) -> None:
+def _ignore_unraisable(*anything: Any) -> None:
     """Ignore an unraisable exception from a dead process."""

@@ -9,12 +9,12 @@ from msgspec import Struct
 
 from chaos.errors import ScenarioInvalid
 from chaos.trace.checkers import CHECKERS, Finding, weaknesses
-from chaos.trace.checkers.base import RuleChecker, walk
-from chaos.trace.events import Life, Trace
+from chaos.trace.checkers.base import RuleChecker, run_rules
+from chaos.trace.events import Incarnation, Trace
 from chaos.trace.reader import read_trace
 from chaos.trace.records import Record, trace_of
 
-ABOUT_THE_TRACE = ("internal-assertions", "trace-complete")
+TRACE_ONLY_CHECKERS = ("internal-assertions", "trace-complete")
 """Checkers of the trace itself. Passing only these proves nothing about the cluster."""
 
 
@@ -48,16 +48,18 @@ def check_trace(trace: Trace, names: Iterable[str] | None = None) -> CheckResult
         if name not in CHECKERS:
             raise ScenarioInvalid(f"there is no invariant {name!r}", hint=f"known invariants: {', '.join(CHECKERS)}")
     rules = {name: found.rule for name in wanted if isinstance(found := CHECKERS[name], RuleChecker)}
-    walked = dict(zip(rules, walk(trace, list(rules.values())), strict=True))
-    findings = tuple(walked.get(name) or CHECKERS[name](trace) for name in wanted)
-    proven = any(finding.ok for finding in findings if finding.name not in ABOUT_THE_TRACE)
+    rule_findings = dict(zip(rules, run_rules(trace, list(rules.values())), strict=True))
+    findings = tuple(rule_findings.get(name) or CHECKERS[name](trace) for name in wanted)
+    proven = any(finding.ok for finding in findings if finding.name not in TRACE_ONLY_CHECKERS)
     ok = proven and all(finding.ok is not False for finding in findings)
     return CheckResult(ok=ok, events=len(trace.events), invariants=findings, weak=tuple(weaknesses(trace)))
 
 
-def check_records(lives: Mapping[Life, Iterable[Record]], names: Iterable[str] | None = None) -> CheckResult:
+def check_records(
+    incarnations: Mapping[Incarnation, Iterable[Record]], names: Iterable[str] | None = None
+) -> CheckResult:
     """Check in-memory tracer records, keyed by (node, incarnation)."""
-    return check_trace(trace_of(lives), names)
+    return check_trace(trace_of(incarnations), names)
 
 
 def check_directory(directory: Path) -> CheckResult:

@@ -70,19 +70,19 @@ class Event(Struct, eq=False, gc=False):
         value = self.f.get(name)
         return value if isinstance(value, str) else ""
 
-    def part(self, name: str) -> dict[str, Any]:
+    def mapping(self, name: str) -> dict[str, Any]:
         """Return an object field, or an empty dict."""
         value = self.f.get(name)
         return value if isinstance(value, dict) else {}
 
-    def many(self, name: str) -> Sequence[Any]:
+    def sequence(self, name: str) -> Sequence[Any]:
         """Return a list field, or an empty sequence."""
         value = self.f.get(name)
         return value if isinstance(value, list | tuple) else ()
 
     def rows(self, name: str, *types: type) -> list[Any]:
         """Return the rows of a list field that match `types`, skipping malformed ones."""
-        return [row for row in self.many(name) if is_row(row, types)]
+        return [row for row in self.sequence(name) if is_row(row, types)]
 
 
 def is_row(value: object, types: tuple[type, ...]) -> bool:
@@ -102,15 +102,15 @@ def _marks(fields: dict[str, Any]) -> list[tuple[int, str]]:
     return pairs
 
 
-Life = tuple[str, str]
+Incarnation = tuple[str, str]
 """(node, incarnation ID): one process, from start to exit."""
 
 
-class LifeFacts:
+class IncarnationInfo:
     """What the trace contains for one incarnation, and where events may be missing."""
 
-    def __init__(self, life: Life) -> None:
-        self.life = life
+    def __init__(self, incarnation: Incarnation) -> None:
+        self.incarnation = incarnation
         self.first_hlc = 0
         self.last_hlc = 0
         self.events = 0
@@ -118,7 +118,7 @@ class LifeFacts:
         """The last line of its file is incomplete."""
         self.dropped = 0
         """Number of events that it reported as dropped."""
-        self.unbroken = False
+        self.contiguous = False
         """Its events are numbered 1..n without gaps or duplicates."""
         self.gap = False
         """Events are missing before its last one, whether reported or not."""
@@ -126,7 +126,7 @@ class LifeFacts:
         """Time of the first event of the node's next incarnation."""
         self.killed_hlc: int | None = None
         """Time at which a fault killed it."""
-        self.whole = False
+        self.lossless = False
         """Its events were stored outside the process, so a crash lost none of them."""
 
     @property
@@ -138,7 +138,7 @@ class LifeFacts:
         """Return whether an event at `hlc` could be missing from this incarnation's trace."""
         if self.gap:
             return True
-        if self.whole:
+        if self.lossless:
             return False
         if self.cut_short and hlc >> 16 > (self.last_hlc >> 16) - FLUSH_MS:
             end = min(each for each in (self.next_hlc, self.killed_hlc, 1 << 62) if each is not None)
@@ -149,29 +149,31 @@ class LifeFacts:
 class Trace:
     """All events of a run, ordered by (hlc, n, inc, i)."""
 
-    def __init__(self, events: Iterable[Event], truncated: Iterable[Life] = ()) -> None:
-        by_life: dict[Life, list[Event]] = {}
+    def __init__(self, events: Iterable[Event], truncated: Iterable[Incarnation] = ()) -> None:
+        by_incarnation: dict[Incarnation, list[Event]] = {}
         for event in events:
-            by_life.setdefault((event.n, event.inc), []).append(event)
-        self._index(by_life, truncated)
+            by_incarnation.setdefault((event.n, event.inc), []).append(event)
+        self._index(by_incarnation, truncated)
 
     @classmethod
-    def of_lives(cls, by_life: dict[Life, list[Event]]) -> Trace:
+    def from_incarnations(cls, by_incarnation: dict[Incarnation, list[Event]]) -> Trace:
         """Build a trace from events that are already grouped by incarnation."""
         trace = cls.__new__(cls)
-        trace._index(by_life, ())
+        trace._index(by_incarnation, ())
         return trace
 
-    def _index(self, by_life: dict[Life, list[Event]], truncated: Iterable[Life]) -> None:
-        self.lives = _lives(by_life, list(truncated))
+    def _index(self, by_incarnation: dict[Incarnation, list[Event]], truncated: Iterable[Incarnation]) -> None:
+        self.incarnations = _summarise(by_incarnation, list(truncated))
         # The input is ordered by incarnation and event number, so a stable sort by hybrid clock is enough.
-        self.events = sorted([event for life in sorted(by_life) for event in by_life[life]], key=_BY_HLC)
+        self.events = sorted(
+            [event for incarnation in sorted(by_incarnation) for event in by_incarnation[incarnation]], key=_BY_HLC
+        )
         self.by_kind: dict[str, list[Event]] = {}
         for event in self.events:
             self.by_kind.setdefault(event.k, []).append(event)
-        self._lives_of: dict[str, list[LifeFacts]] = {}
-        for facts in sorted(self.lives.values(), key=lambda facts: facts.first_hlc):
-            self._lives_of.setdefault(facts.life[0], []).append(facts)
+        self._by_node: dict[str, list[IncarnationInfo]] = {}
+        for info in sorted(self.incarnations.values(), key=lambda info: info.first_hlc):
+            self._by_node.setdefault(info.incarnation[0], []).append(info)
         self._derived: dict[Callable[[Trace], Any], Any] = {}
         self._mark_kills()
         replicas = {event.n for kind in ("append", "commit", "vote", "role") for event in self.kind(kind)}
@@ -202,27 +204,27 @@ class Trace:
         """The number of voters that form a majority."""
         return len(self.voters) // 2 + 1
 
-    def lives_of(self, node: str) -> list[LifeFacts]:
+    def incarnations_of(self, node: str) -> list[IncarnationInfo]:
         """Return a node's incarnations, oldest first."""
-        return self._lives_of.get(node, [])
+        return self._by_node.get(node, [])
 
-    def is_whole(self, node: str) -> bool:
+    def is_complete(self, node: str) -> bool:
         """Return whether the node's trace is known to have no missing events."""
-        lives = self.lives_of(node)
-        return bool(lives) and all(facts.whole and not facts.gap for facts in lives)
+        incarnations = self.incarnations_of(node)
+        return bool(incarnations) and all(info.lossless and not info.gap for info in incarnations)
 
     def may_be_missing(self, node: str, hlc: int) -> bool:
         """Return whether an event of `node` around `hlc` may be missing."""
-        lives = [facts for facts in self.lives_of(node) if facts.first_hlc <= hlc]
-        return not lives or lives[-1].may_have_lost(hlc)
+        incarnations = [info for info in self.incarnations_of(node) if info.first_hlc <= hlc]
+        return not incarnations or incarnations[-1].may_have_lost(hlc)
 
     def _mark_kills(self) -> None:
         for fault in self.kind("fault"):
             if fault.f.get("kind") != "kill":
                 continue
-            lives = [facts for facts in self.lives_of(fault.text("target")) if facts.first_hlc <= fault.hlc]
-            if lives and lives[-1].killed_hlc is None:
-                lives[-1].killed_hlc = fault.hlc
+            incarnations = [info for info in self.incarnations_of(fault.text("target")) if info.first_hlc <= fault.hlc]
+            if incarnations and incarnations[-1].killed_hlc is None:
+                incarnations[-1].killed_hlc = fault.hlc
 
 
 _BY_HLC = attrgetter("hlc")
@@ -230,32 +232,34 @@ _ORDER = attrgetter("hlc", "n", "inc", "i")
 _BY_NUMBER = attrgetter("hlc", "i")
 
 
-def _lives(by_life: dict[Life, list[Event]], truncated: list[Life]) -> dict[Life, LifeFacts]:
+def _summarise(
+    by_incarnation: dict[Incarnation, list[Event]], truncated: list[Incarnation]
+) -> dict[Incarnation, IncarnationInfo]:
     """Summarise each incarnation, and sort its events in place."""
-    lives: dict[Life, LifeFacts] = {}
-    for life, events in by_life.items():
+    incarnations: dict[Incarnation, IncarnationInfo] = {}
+    for incarnation, events in by_incarnation.items():
         events.sort(key=_BY_NUMBER)
-        facts = lives[life] = LifeFacts(life)
-        facts.first_hlc, facts.last_hlc, facts.events = events[0].hlc, events[-1].hlc, len(events)
+        info = incarnations[incarnation] = IncarnationInfo(incarnation)
+        info.first_hlc, info.last_hlc, info.events = events[0].hlc, events[-1].hlc, len(events)
         numbers = [event.i for event in events if event.i > 0]
         if numbers:
-            different = len(set(numbers))
-            facts.gap = max(numbers) != different or min(numbers) != 1
-            facts.unbroken = not facts.gap and different == len(numbers)
+            distinct = len(set(numbers))
+            info.gap = max(numbers) != distinct or min(numbers) != 1
+            info.contiguous = not info.gap and distinct == len(numbers)
         for event in events:
             if event.k == "note" and event.number("dropped") > 0:
-                facts.dropped += event.number("dropped")
-                facts.gap = True
+                info.dropped += event.number("dropped")
+                info.gap = True
             elif event.k == "meta" and event.f.get("whole") is True:
-                facts.whole = True
-    for life in truncated:
-        if life in lives:
-            lives[life].truncated, lives[life].whole = True, False
-    by_node: dict[str, list[LifeFacts]] = {}
-    for facts in lives.values():
-        by_node.setdefault(facts.life[0], []).append(facts)
+                info.lossless = True
+    for incarnation in truncated:
+        if incarnation in incarnations:
+            incarnations[incarnation].truncated, incarnations[incarnation].lossless = True, False
+    by_node: dict[str, list[IncarnationInfo]] = {}
+    for info in incarnations.values():
+        by_node.setdefault(info.incarnation[0], []).append(info)
     for each in by_node.values():
-        each.sort(key=lambda facts: facts.first_hlc)
+        each.sort(key=lambda info: info.first_hlc)
         for earlier, later in pairwise(each):
             earlier.next_hlc = later.first_hlc
-    return lives
+    return incarnations

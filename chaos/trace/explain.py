@@ -14,41 +14,41 @@ from chaos.trace.checkers.acknowledged import acknowledged_writes
 from chaos.trace.events import Trace
 from chaos.trace.reader import read_trace
 from chaos.trace.story.consensus import (
-    candidacies,
+    failed_campaigns,
     elections,
     memberships,
-    opening,
-    overwritten,
+    overview,
+    overwritten_entries,
     restarts,
     step_downs,
-    unknown_ends,
+    trace_gaps,
 )
 from chaos.trace.story.faults import link_faults, process_faults, simulated_faults
-from chaos.trace.story.leases import expiries, losses, takeovers
-from chaos.trace.story.sentence import Sentence, Told, tell
-from chaos.trace.story.work import answers, cut_off_answers, moves, pauses, placements, workloads
+from chaos.trace.story.leases import lease_expiries, node_losses, replacements
+from chaos.trace.story.sentence import Sentence, TimedSentence, sentence_at
+from chaos.trace.story.work import write_outcomes, writes_while_partitioned, moves, write_outages, placements, workloads
 
-NARRATORS: tuple[Callable[[Trace], list[Told]], ...] = (
-    opening,
+NARRATORS: tuple[Callable[[Trace], list[TimedSentence]], ...] = (
+    overview,
     elections,
     step_downs,
-    candidacies,
-    overwritten,
+    failed_campaigns,
+    overwritten_entries,
     memberships,
     restarts,
-    unknown_ends,
+    trace_gaps,
     process_faults,
     link_faults,
     simulated_faults,
-    pauses,
-    cut_off_answers,
+    write_outages,
+    writes_while_partitioned,
     placements,
     moves,
     workloads,
-    expiries,
-    losses,
-    takeovers,
-    answers,
+    lease_expiries,
+    node_losses,
+    replacements,
+    write_outcomes,
 )
 
 
@@ -56,10 +56,10 @@ def explain_trace(trace: Trace) -> list[Sentence]:
     """Return the summary in chronological order. Each sentence starts with its time."""
     if not trace.events:
         return []
-    told = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
-    told.sort(key=lambda each: (each.hlc, each.rank))
+    entries = [sentence for narrator in NARRATORS for sentence in narrator(trace)]
+    entries.sort(key=lambda each: (each.hlc, each.rank))
     start = trace.events[0].hlc >> 16
-    story = [_timed(each, start) for each in told]
+    story = [_timed(each, start) for each in entries]
     return story + [each.sentence for each in _closing(trace)]
 
 
@@ -68,20 +68,20 @@ def explain_directory(directory: Path) -> list[Sentence]:
     return explain_trace(read_trace(directory))
 
 
-def _timed(told: Told, start_ms: int) -> Sentence:
-    at = max(0, (told.hlc >> 16) - start_ms) / 1000
-    return Sentence(f"{at:8.3f} s  {told.sentence.text}", told.sentence.refs)
+def _timed(entry: TimedSentence, start_ms: int) -> Sentence:
+    at = max(0, (entry.hlc >> 16) - start_ms) / 1000
+    return Sentence(f"{at:8.3f} s  {entry.sentence.text}", entry.sentence.refs)
 
 
-def _closing(trace: Trace) -> list[Told]:
+def _closing(trace: Trace) -> list[TimedSentence]:
     """Return the closing sentences: any violations, and whether all acknowledged writes survived."""
     last = trace.events[-1]
     checked = check_trace(trace)
-    told = []
+    entries = []
     for finding in checked.invariants:
         if finding.ok is False:
             sentence = Sentence(f"VIOLATED {finding.name}: {finding.detail}.", finding.refs)
-            told.append(Told(last.hlc, 2, sentence))
+            entries.append(TimedSentence(last.hlc, 2, sentence))
     lost = next(f for f in checked.invariants if f.name == "no-acknowledged-placement-lost")
     writes = acknowledged_writes(trace)
     if lost.ok and writes:
@@ -90,5 +90,5 @@ def _closing(trace: Trace) -> list[Told]:
             f"No acknowledged write was lost: of {lost.checked} writes, from {writes[0].text('id')} to "
             f"{writes[-1].text('id')}, none is missing on any replica that reached its index{undecided}."
         )
-        told.append(tell(last, text, [writes[0], writes[-1]], rank=2))
-    return told
+        entries.append(sentence_at(last, text, [writes[0], writes[-1]], rank=2))
+    return entries

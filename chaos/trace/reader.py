@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from chaos.errors import TraceUnreadable
-from chaos.trace.events import Event, Life, Trace
+from chaos.trace.events import Event, Incarnation, Trace
 
 FILES_MAX = 10_000
 LINE_BYTES_MAX = 1 << 20
@@ -31,12 +31,12 @@ def read_trace(directory: Path, files: str = "*.jsonl") -> Trace:
             exceeded.
     """
     try:
-        return _read_folder(directory, files)
+        return _read_directory(directory, files)
     except OSError as error:
         raise TraceUnreadable(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _read_folder(directory: Path, pattern: str) -> Trace:
+def _read_directory(directory: Path, pattern: str) -> Trace:
     if not directory.is_dir():
         raise TraceUnreadable(f"{directory} is not a directory", hint="pass the directory with the *.jsonl files")
     files = sorted(directory.glob(pattern))
@@ -47,7 +47,7 @@ def _read_folder(directory: Path, pattern: str) -> Trace:
     if sum(file.stat().st_size for file in files) > TOTAL_BYTES_MAX:
         raise TraceUnreadable(f"the trace of {directory} is larger than {TOTAL_BYTES_MAX} bytes")
     events: list[Event] = []
-    truncated: list[Life] = []
+    truncated: list[Incarnation] = []
     for file in files:
         cut = _read_file(file, events)
         if cut is not None:
@@ -55,18 +55,18 @@ def _read_folder(directory: Path, pattern: str) -> Trace:
     return Trace(events, truncated)
 
 
-def _read_file(file: Path, events: list[Event]) -> Life | None:
+def _read_file(file: Path, events: list[Event]) -> Incarnation | None:
     """Append the file's events to `events`. Return its incarnation if the last line is incomplete."""
-    life: Life | None = None
+    incarnation: Incarnation | None = None
     with file.open("rb") as stream:
         for number, line in enumerate(_lines(stream, file), 1):
-            if not line.endswith(b"\n") and not _whole(line):
-                return life or _life_of_name(file)
+            if not line.endswith(b"\n") and not _is_valid_json(line):
+                return incarnation or _incarnation_from_name(file)
             event = _event(line, file, number)
             if len(events) >= EVENTS_MAX:
                 raise TraceUnreadable(f"{file}:{number}: more than {EVENTS_MAX} events")
             events.append(event)
-            life = (event.n, event.inc)
+            incarnation = (event.n, event.inc)
     return None
 
 
@@ -79,7 +79,7 @@ def _lines(stream: BinaryIO, file: Path) -> Any:
         yield line
 
 
-def _whole(line: bytes) -> bool:
+def _is_valid_json(line: bytes) -> bool:
     try:
         _decoder.decode(line)
     except msgspec.MsgspecError:
@@ -87,7 +87,7 @@ def _whole(line: bytes) -> bool:
     return True
 
 
-def _life_of_name(file: Path) -> Life:
+def _incarnation_from_name(file: Path) -> Incarnation:
     node, _, rest = file.stem.rpartition("-")
     return node, rest.partition(".")[0]
 

@@ -12,12 +12,12 @@ from typing import Any
 from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import MACHINE_DOWN, afflictions
+from chaos.trace.faults import POWER_FAULTS, fault_intervals
 
 KEEP = "keep"
 REPLACE = "replace"
-SEEN = (("start", "adopt"), "exit")
-TRUE = (("began",), "emptied")
+SANDBOXER_ACTIONS = (("start", "adopt"), "exit")
+KERNEL_ACTIONS = (("began",), "emptied")
 """(start actions, end action) as traced by the kernel. `SANDBOXER_ACTIONS` has the same shape."""
 
 
@@ -55,7 +55,9 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
 
     An attempt appears twice if a sandboxer lost its state and ran it again under the same token.
     """
-    begins, end = TRUE if any(event.f.get("do") == "began" for event in trace.kind("run")) else SEEN
+    begins, end = (
+        KERNEL_ACTIONS if any(event.f.get("do") == "began" for event in trace.kind("run")) else SANDBOXER_ACTIONS
+    )
     open_: dict[tuple[str, str, int], Event] = {}
     spans: list[tuple[Event, Event | None]] = []
     for event in trace.kind("run"):
@@ -65,37 +67,40 @@ def attempts(trace: Trace) -> dict[str, list[Attempt]]:
         elif event.f.get("do") == end and key in open_:
             spans.append((open_.pop(key), event))
     spans += [(started, None) for started in open_.values()]
-    keeping = _keeping(trace)
+    policies = _disconnect_policies(trace)
     found: dict[str, list[Attempt]] = {}
     for started, ended in spans:
-        attempt = _attempt(trace, started, ended, keeping)
+        attempt = _attempt(trace, started, ended, policies)
         found.setdefault(attempt.allocation, []).append(attempt)
-    return {name: sorted(mine, key=lambda a: (a.start_ms, a.epoch)) for name, mine in found.items()}
+    return {
+        name: sorted(allocation_attempts, key=lambda a: (a.start_ms, a.epoch))
+        for name, allocation_attempts in found.items()
+    }
 
 
-def _attempt(trace: Trace, started: Event, ended: Event | None, keeping: dict[tuple[str, int], Any]) -> Attempt:
+def _attempt(trace: Trace, started: Event, ended: Event | None, policies: dict[tuple[str, int], Any]) -> Attempt:
     for fault in trace.derive(powered_off).get(started.n, ()):
         if started.hlc < fault.hlc and (ended is None or fault.hlc < ended.hlc):
             ended = fault
-    last = trace.lives[started.n, started.inc].last_hlc
+    last = trace.incarnations[started.n, started.inc].last_hlc
     certain = ended is not None or not trace.may_be_missing(started.n, last)
     end_ms = ended.ms if ended is not None else trace.events[-1].ms
     allocation, epoch = started.text("allocation"), started.number("epoch")
-    policy = started.f.get("on_disconnect", keeping.get((allocation, epoch)))
+    policy = started.f.get("on_disconnect", policies.get((allocation, epoch)))
     return Attempt(allocation, epoch, started, ended, end_ms, certain, policy == KEEP, policy == REPLACE)
 
 
-def _keeping(trace: Trace) -> dict[tuple[str, int], Any]:
+def _disconnect_policies(trace: Trace) -> dict[tuple[str, int], Any]:
     """Return each attempt's `on_disconnect` policy, which kernel events do not carry."""
-    told = [event for event in trace.kind("run") if "on_disconnect" in event.f]
-    return {(event.text("allocation"), event.number("epoch")): event.f["on_disconnect"] for event in told}
+    events = [event for event in trace.kind("run") if "on_disconnect" in event.f]
+    return {(event.text("allocation"), event.number("epoch")): event.f["on_disconnect"] for event in events}
 
 
 def powered_off(trace: Trace) -> dict[str, list[Event]]:
     """Return the power-loss faults of each node, in order."""
     found: dict[str, list[Event]] = {}
-    for each in trace.derive(afflictions):
-        if each.kind in MACHINE_DOWN:
+    for each in trace.derive(fault_intervals):
+        if each.kind in POWER_FAULTS:
             for node in each.nodes:
                 found.setdefault(node, []).append(each.fault)
     return found
@@ -107,7 +112,7 @@ def successions(trace: Trace) -> list[tuple[Attempt, Attempt]]:
     return sorted(pairs, key=lambda pair: pair[1].started.hlc)
 
 
-def meetings(trace: Trace) -> list[tuple[Attempt, Attempt]]:
+def overlap_candidates(trace: Trace) -> list[tuple[Attempt, Attempt]]:
     """Return `successions`, plus each attempt paired with the last-ending earlier attempt that overlaps it."""
     pairs = []
     for found in attempts(trace).values():

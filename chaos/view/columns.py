@@ -10,7 +10,7 @@ from chaos.trace.events import Event, Trace
 EXACT_MAX = 1 << 53
 
 
-def differences(values: Sequence[int]) -> list[int]:
+def delta_encode(values: Sequence[int]) -> list[int]:
     """Delta-encode values, starting from 0."""
     found, before = [], 0
     for value in values:
@@ -26,7 +26,7 @@ def column(values: list[Any]) -> dict[str, Any]:
     distinct, and ``{"r": values}`` otherwise.
     """
     if all(type(value) is int and -EXACT_MAX < value < EXACT_MAX for value in values):
-        return {"d": differences(values)}
+        return {"d": delta_encode(values)}
     keys = [json.encode(value) for value in values]  # 1 and True are equal as dict keys but differ in JSON
     numbers: dict[bytes, int] = {}
     distinct = []
@@ -56,36 +56,36 @@ def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[s
     `t` is the wall time in microseconds past the hybrid clock's millisecond, or None if it is out of range.
     """
     kinds: dict[str, int] = {}
-    lives: dict[tuple[str, str], int] = {}
+    incarnations: dict[tuple[str, str], int] = {}
     shapes: dict[tuple[str, ...], int] = {}
     rows: list[list[list[Any]]] = []
     shape_of: list[int] = []
     latest: dict[tuple[str, str], Event] = {}
     i, lc = [], []
     for event in trace.events:
-        shape, life = tuple(event.f), (event.n, event.inc)
+        shape, incarnation = tuple(event.f), (event.n, event.inc)
         number = shapes.setdefault(shape, len(shapes))
         if number == len(rows):
             rows.append([[] for _ in shape])
         for values, value in zip(rows[number], event.f.values(), strict=True):
             values.append(value)
         shape_of.append(number)
-        before = latest.get(life)
+        before = latest.get(incarnation)
         i.append(event.i - (before.i + 1 if before is not None else 0))
         lc.append(event.lc - (before.lc if before is not None else 0))
-        latest[life] = event
+        latest[incarnation] = event
     start = trace.events[0].ms if trace.events else 0
     return {
         "count": len(trace.events),
         "start": start,
         "kind": [kinds.setdefault(event.k, len(kinds)) for event in trace.events],
         "kinds": list(kinds),
-        "life": [lives.setdefault((event.n, event.inc), len(lives)) for event in trace.events],
-        "lives": [[lanes[node], inc] for node, inc in lives],
+        "life": [incarnations.setdefault((event.n, event.inc), len(incarnations)) for event in trace.events],
+        "lives": [[lanes[node], inc] for node, inc in incarnations],
         "i": i,
         "lc": lc,
-        "x": differences(axis),
-        "ms": differences([event.ms - start for event in trace.events]),
+        "x": delta_encode(axis),
+        "ms": delta_encode([event.ms - start for event in trace.events]),
         "counter": [event.hlc & 0xFFFF for event in trace.events],
         "t": [_past_millisecond(event) for event in trace.events],
         "shape": shape_of,
@@ -95,5 +95,5 @@ def events_table(trace: Trace, lanes: dict[str, int], axis: list[int]) -> dict[s
 
 
 def _past_millisecond(event: Event) -> int | None:
-    away = event.t * 1_000_000 - event.ms * 1000
-    return round(away) if abs(away) < EXACT_MAX / 4 else None
+    offset_us = event.t * 1_000_000 - event.ms * 1000
+    return round(offset_us) if abs(offset_us) < EXACT_MAX / 4 else None

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from chaos.trace.events import Event, Trace
 
-KINDS = ("replica", "agent", "client", "proxy", "other")
+LANE_KINDS = ("replica", "agent", "client", "proxy", "other")
 AXIS_US_MAX = 1 << 52
 """The longest run that the page can show with every microsecond exact in a double."""
 
@@ -30,7 +30,7 @@ def lanes_of(trace: Trace) -> list[Lane]:
         kinds[event.n] = "client"
     for event in trace.kind("fault", "heal"):
         # a simulated scenario is client and proxy in one
-        if event.part("by").get("proxy") and kinds[event.n] != "client":
+        if event.mapping("by").get("proxy") and kinds[event.n] != "client":
             kinds[event.n] = "proxy"
     for event in trace.kind("meta"):
         if event.f.get("role") == "replica":
@@ -40,7 +40,7 @@ def lanes_of(trace: Trace) -> list[Lane]:
     for name in trace.voters:
         kinds[name] = "replica"
     lanes = [Lane(name, kind) for name, kind in kinds.items()]
-    return sorted(lanes, key=lambda lane: (KINDS.index(lane.kind), _natural(lane.name)))
+    return sorted(lanes, key=lambda lane: (LANE_KINDS.index(lane.kind), _natural(lane.name)))
 
 
 def _natural(name: str) -> list[tuple[int, int, str]]:
@@ -49,7 +49,7 @@ def _natural(name: str) -> list[tuple[int, int, str]]:
     return [(0, int(part), "") if part.isascii() and part.isdigit() else (1, 0, part) for part in parts]
 
 
-def axis(trace: Trace) -> list[int]:
+def time_axis(trace: Trace) -> list[int]:
     """Return each event's time in microseconds since the start of the run, in trace order.
 
     The hybrid clock gives the millisecond, so a message never arrives before it is sent. The wall clock adds the
@@ -62,8 +62,8 @@ def axis(trace: Trace) -> list[int]:
     placed = []
     for event in trace.events:
         at = min(max(_microseconds(event) - start, 0), AXIS_US_MAX)
-        life = (event.n, event.inc)
-        reached[life] = at = max(at, reached.get(life, 0))
+        incarnation = (event.n, event.inc)
+        reached[incarnation] = at = max(at, reached.get(incarnation, 0))
         placed.append(at)
     return placed
 

@@ -6,9 +6,9 @@ from chaos.trace.events import Event, Trace
 from chaos.view.lanes import Lane
 
 DELIVERED, DROPPED, UNSEEN = 0, 1, 2
-CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
+MESSAGE_CLASSES = ("election", "replication", "call", "session", "snapshot", "membership", "other")
 
-_WORDS = (
+_CLASS_BY_KEYWORD = (
     ("vote", "election"),
     ("snapshot", "snapshot"),
     ("bootstrap", "membership"),
@@ -37,12 +37,12 @@ class Message(Struct, frozen=True):
     state: int
 
 
-def class_of(type_: str) -> str:
+def message_class(type_: str) -> str:
     """Return the colour class of a message type. Agent session types start with a capital letter."""
     if type_[:1].isupper() and not type_.startswith(("Snapshot", "Join")):
         return "session"
     lower = type_.lower()
-    return next((found for word, found in _WORDS if word in lower), "other")
+    return next((found for word, found in _CLASS_BY_KEYWORD if word in lower), "other")
 
 
 def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
@@ -63,11 +63,11 @@ def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
                 drops.setdefault(id, at)
             else:
                 lost.append(at)
-    homes = _addresses(trace, sends, receipts)
+    nodes_by_address = _addresses(trace, sends, receipts)
     found = []
     for id, sent in sends.items():
         event = trace.events[sent]
-        to = _target(event, numbers, homes)
+        to = _target(event, numbers, nodes_by_address)
         if id in receipts:
             for received in receipts[id]:
                 lane = numbers[trace.events[received].n]
@@ -76,20 +76,20 @@ def messages_of(trace: Trace, lanes: list[Lane]) -> list[Message]:
             found.append(Message(sent, -1, to, event.text("type"), DROPPED if id in drops else UNSEEN))
     for at in [*lost, *(at for id, at in drops.items() if id not in sends)]:
         event = trace.events[at]
-        found.append(Message(at, -1, _target(event, numbers, homes), event.text("type"), DROPPED))
+        found.append(Message(at, -1, _target(event, numbers, nodes_by_address), event.text("type"), DROPPED))
     return sorted(found, key=lambda message: (message.sent, message.received))
 
 
 def _addresses(trace: Trace, sends: dict[str, int], receipts: dict[str, list[int]]) -> dict[tuple[str, str], str]:
     """Map (sender, address) to the node that received the messages sent to that address."""
-    homes: dict[tuple[str, str], str] = {}
+    nodes_by_address: dict[tuple[str, str], str] = {}
     for id, sent in sends.items():
         if id in receipts:
             event = trace.events[sent]
-            homes.setdefault((event.n, event.text("to")), trace.events[receipts[id][0]].n)
-    return homes
+            nodes_by_address.setdefault((event.n, event.text("to")), trace.events[receipts[id][0]].n)
+    return nodes_by_address
 
 
-def _target(event: Event, numbers: dict[str, int], homes: dict[tuple[str, str], str]) -> int:
+def _target(event: Event, numbers: dict[str, int], nodes_by_address: dict[tuple[str, str], str]) -> int:
     to = event.text("to")
-    return numbers.get(to, numbers.get(homes.get((event.n, to), ""), -1))
+    return numbers.get(to, numbers.get(nodes_by_address.get((event.n, to), ""), -1))

@@ -12,10 +12,10 @@ from msgspec import Struct
 from chaos.trace.events import Trace
 from chaos.trace.story.sentence import Sentence
 from chaos.view.bars import Bar, Timeline, absences, operations, roles, workloads
-from chaos.view.columns import differences, events_table
-from chaos.view.faults import bands, toxic_bars, toxics
-from chaos.view.lanes import axis, lanes_of
-from chaos.view.messages import CLASSES, DELIVERED, DROPPED, UNSEEN, Message, class_of, messages_of
+from chaos.view.columns import delta_encode, events_table
+from chaos.view.faults import bands, toxic_bars, toxic_bursts
+from chaos.view.lanes import time_axis, lanes_of
+from chaos.view.messages import MESSAGE_CLASSES, DELIVERED, DROPPED, UNSEEN, Message, message_class, messages_of
 
 VERSION = 1
 
@@ -43,28 +43,28 @@ def page_data(trace: Trace, story: Sequence[Sentence] = (), *, title: str = "tra
         title: The name of the run.
     """
     lanes = lanes_of(trace)
-    placed = axis(trace)
-    line = Timeline(trace, lanes, placed)
+    placed = time_axis(trace)
+    timeline = Timeline(trace, lanes, placed)
     messages = messages_of(trace, lanes)
-    toxic = toxics(line)
+    toxic = toxic_bursts(timeline)
     return {
         "v": VERSION,
-        "summary": msgspec.to_builtins(_summary(trace, messages, line, title)),
+        "summary": msgspec.to_builtins(_summary(trace, messages, timeline, title)),
         "lanes": [[lane.name, lane.kind] for lane in lanes],
-        "end": line.end,
-        "events": events_table(trace, line.number, placed),
+        "end": timeline.end,
+        "events": events_table(trace, timeline.number, placed),
         "messages": _messages(messages),
-        "roles": _bars(roles(line)),
-        "absences": _bars(absences(line)),
-        "workloads": _bars(workloads(line)),
-        "operations": _bars(operations(line)),
-        "toxics": _bars(toxic_bars(line, toxic)),
-        "bands": [msgspec.to_builtins(band) for band in bands(line, toxic)],
-        "story": _story(line, story),
+        "roles": _bars(roles(timeline)),
+        "absences": _bars(absences(timeline)),
+        "workloads": _bars(workloads(timeline)),
+        "operations": _bars(operations(timeline)),
+        "toxics": _bars(toxic_bars(timeline, toxic)),
+        "bands": [msgspec.to_builtins(band) for band in bands(timeline, toxic)],
+        "story": _story(timeline, story),
     }
 
 
-def _summary(trace: Trace, messages: list[Message], line: Timeline, title: str) -> Summary:
+def _summary(trace: Trace, messages: list[Message], timeline: Timeline, title: str) -> Summary:
     states = [message.state for message in messages]
     runs = [f"{e.text('scenario')} (seed {e.f.get('seed')})" for e in trace.kind("meta") if e.text("scenario")]
     return Summary(
@@ -74,7 +74,7 @@ def _summary(trace: Trace, messages: list[Message], line: Timeline, title: str) 
         messages=len(messages),
         dropped=states.count(DROPPED),
         unseen=states.count(UNSEEN),
-        seconds=line.end / 1e6,
+        seconds=timeline.end / 1e6,
     )
 
 
@@ -83,13 +83,13 @@ def _messages(messages: list[Message]) -> dict[str, Any]:
     rows = [(m.sent, m.received, m.to, types.setdefault(m.type, len(types)), m.state) for m in messages]
     sent, received, to, type_, state = zip(*rows, strict=True) if rows else ((), (), (), (), ())
     return {
-        "sent": differences(sent),
+        "sent": delta_encode(sent),
         "flight": [r - s if r >= 0 else 0 for s, r in zip(sent, received, strict=True)],
         "to": list(to),
         "type": list(type_),
         "state": list(state),
-        "types": [[name, class_of(name)] for name in types],
-        "classes": list(CLASSES),
+        "types": [[name, message_class(name)] for name in types],
+        "classes": list(MESSAGE_CLASSES),
         "states": {"delivered": DELIVERED, "dropped": DROPPED, "unseen": UNSEEN},
     }
 
@@ -99,7 +99,7 @@ def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
     words: dict[str, int] = {}
     return {
         "lane": [bar.lane for bar in bars],
-        "start": differences([bar.start for bar in bars]),
+        "start": delta_encode([bar.start for bar in bars]),
         "length": [bar.end - bar.start for bar in bars],
         "what": [words.setdefault(bar.what, len(words)) for bar in bars],
         "label": [words.setdefault(bar.label, len(words)) for bar in bars],
@@ -111,14 +111,14 @@ def _bars(bars: Sequence[Bar]) -> dict[str, list[Any]]:
     }
 
 
-def _story(line: Timeline, sentences: Sequence[Sentence]) -> list[dict[str, Any]]:
+def _story(timeline: Timeline, sentences: Sequence[Sentence]) -> list[dict[str, Any]]:
     """Encode the summary sentences, converting each time prefix to a position on the axis."""
-    places = {event.ref: at for at, event in enumerate(line.trace.events)}
+    positions = {event.ref: at for at, event in enumerate(timeline.trace.events)}
     found = []
     for sentence in sentences:
-        refs = [places[ref] for ref in sentence.refs if ref in places]
+        refs = [positions[ref] for ref in sentence.refs if ref in positions]
         head = _TIME.match(sentence.text)
-        at = round(float(head[0].strip().split(" ")[0]) * 1e6) if head else line.end
+        at = round(float(head[0].strip().split(" ")[0]) * 1e6) if head else timeline.end
         text = sentence.text[head.end() if head else 0 :]
-        found.append({"x": min(at, line.end), "timed": head is not None, "text": text, "refs": refs})
+        found.append({"x": min(at, timeline.end), "timed": head is not None, "text": text, "refs": refs})
     return found

@@ -48,8 +48,8 @@ def view_directory(directory: Path, out: Path) -> int:
         OSError: `out` cannot be written.
     """
     trace = read_trace(directory)
-    home = directory.absolute()
-    page = render(trace, title=home.parent.name if home.name == "trace" else home.name)
+    absolute = directory.absolute()
+    page = render(trace, title=absolute.parent.name if absolute.name == "trace" else absolute.name)
     out.parent.mkdir(parents=True, exist_ok=True)
     out.write_text(page, encoding="utf-8")
     return len(page.encode())
@@ -82,7 +82,7 @@ def assemble(data: dict[str, Any], *, title: str) -> str:
     page = (assets / "page.html").read_text(encoding="utf-8")
     head, *rest = page.split("@@")
     # Splitting yields alternating text and placeholder names, so inserted values are never scanned for placeholders.
-    return head + "".join(values[part] if place % 2 == 0 else part for place, part in enumerate(rest))
+    return head + "".join(values[part] if position % 2 == 0 else part for position, part in enumerate(rest))
 
 
 def _policy(style: str, script: str) -> str:

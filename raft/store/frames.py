@@ -7,18 +7,18 @@ import google_crc32c
 import msgspec
 from msgspec import Struct
 
-from raft.messages import UNREADABLE, Base, Entry, HardState
+from raft.messages import DECODE_ERRORS, Base, Entry, HardState
 
-MAGIC = b"SkF1"
-HEADER_BYTES = 72
+FRAME_MAGIC = b"SkF1"
+FRAME_HEADER_BYTES = 72
 ALIGNMENT_BYTES = 8
 
-_HEADER = struct.Struct("<QQQQQQIII4x")  # bytes 8..72
-_HEADER_WITHOUT_SUM = struct.Struct("<QQQQQQII")  # bytes 8..64, what the frame's own checksum covers
+_FRAME_HEADER = struct.Struct("<QQQQQQIII4x")  # bytes 8..72
+_FRAME_HEADER_WITHOUT_SUM = struct.Struct("<QQQQQQII")  # bytes 8..64, what the frame's own checksum covers
 _U32 = struct.Struct("<I")
 
 
-class Body(Struct, frozen=True, array_like=True):
+class FrameBody(Struct, frozen=True, array_like=True):
     """A frame's payload: the new hard state, and entries that replace the log from the first one's index on.
 
     If `base` is set, all earlier entries are discarded and the log restarts after `base`.
@@ -29,7 +29,7 @@ class Body(Struct, frozen=True, array_like=True):
     base: Base | None = None
 
 
-class Header(Struct, frozen=True):
+class FrameHeader(Struct, frozen=True):
     """A frame header with a valid checksum. `length` is the size of the body in bytes."""
 
     segment_id: int
@@ -49,12 +49,12 @@ class Header(Struct, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Body)
+_decoder = msgspec.msgpack.Decoder(FrameBody)
 
 
 def frame_size(length: int) -> int:
     """Bytes of a frame with a body of `length` bytes, padding included."""
-    return (HEADER_BYTES + length + ALIGNMENT_BYTES - 1) // ALIGNMENT_BYTES * ALIGNMENT_BYTES
+    return (FRAME_HEADER_BYTES + length + ALIGNMENT_BYTES - 1) // ALIGNMENT_BYTES * ALIGNMENT_BYTES
 
 
 def encode_body(hard_state: HardState, entries: Sequence[Entry], base: Base | None = None) -> bytes:
@@ -68,26 +68,26 @@ def encode_frame(
     """Return an encoded frame and its checksum. `first` and `last` are (index, term), or (0, 0) if it has no
     entries.
     """
-    covered = _HEADER_WITHOUT_SUM.pack(segment_id, sequence, *first, *last, previous, len(body))
+    covered = _FRAME_HEADER_WITHOUT_SUM.pack(segment_id, sequence, *first, *last, previous, len(body))
     checksum = google_crc32c.extend(google_crc32c.value(covered), body)
     header = covered + _U32.pack(checksum) + bytes(4)
-    padding = bytes(frame_size(len(body)) - HEADER_BYTES - len(body))
-    return b"".join((MAGIC, _U32.pack(google_crc32c.value(header)), header, body, padding)), checksum
+    padding = bytes(frame_size(len(body)) - FRAME_HEADER_BYTES - len(body))
+    return b"".join((FRAME_MAGIC, _U32.pack(google_crc32c.value(header)), header, body, padding)), checksum
 
 
-def decode_header(data: bytes, offset: int) -> Header | None:
+def decode_header(data: bytes, offset: int) -> FrameHeader | None:
     """The header at `offset`, or None when there is none or it is damaged."""
-    raw = data[offset : offset + HEADER_BYTES]
-    if len(raw) < HEADER_BYTES or raw[:4] != MAGIC:
+    raw = data[offset : offset + FRAME_HEADER_BYTES]
+    if len(raw) < FRAME_HEADER_BYTES or raw[:4] != FRAME_MAGIC:
         return None
     if _U32.unpack_from(raw, 4)[0] != google_crc32c.value(raw[8:]):
         return None
-    return Header(*_HEADER.unpack_from(raw, 8))
+    return FrameHeader(*_FRAME_HEADER.unpack_from(raw, 8))
 
 
-def decode_body(data: bytes, offset: int, header: Header) -> Body | None:
+def decode_body(data: bytes, offset: int, header: FrameHeader) -> FrameBody | None:
     """The body of the frame at `offset`, or None when it is damaged or contradicts its header."""
-    start = offset + HEADER_BYTES
+    start = offset + FRAME_HEADER_BYTES
     raw = data[start : start + header.length]
     if len(raw) < header.length or any(data[start + header.length : offset + header.size]):
         return None
@@ -95,12 +95,12 @@ def decode_body(data: bytes, offset: int, header: Header) -> Body | None:
         return None
     try:
         body = _decoder.decode(raw)
-    except UNREADABLE:  # the checksum matches, but Skerry did not write these bytes
+    except DECODE_ERRORS:  # the checksum matches, but Skerry did not write these bytes
         return None
     return body if _consistent(header, body.entries) else None
 
 
-def _consistent(header: Header, entries: Sequence[Entry]) -> bool:
+def _consistent(header: FrameHeader, entries: Sequence[Entry]) -> bool:
     """Return whether the entries are contiguous, have non-decreasing terms and match the header."""
     if not entries:
         return header.first_index == header.last_index == header.first_term == header.last_term == 0

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from raft.errors import StoreCloned, StoreCorrupt, StoreForeign, StoreTooNew
 from raft.messages import StoreId
-from raft.protocols import Dice, Disk
+from raft.protocols import Rng, Disk
 
 FORMAT_VERSION = 1
 IDENTITY_NAME = "identity.json"
@@ -36,7 +36,7 @@ class Identity(Struct, frozen=True):
     crc32c: str
     replaces: str = ""
 
-    def seal(self) -> str:
+    def compute_checksum(self) -> str:
         """Compute the checksum of the other fields."""
         fields = [str(self.format), self.node, self.store, self.cluster, self.inode]
         covered = "\n".join([*fields, self.replaces] if self.replaces else fields)
@@ -53,10 +53,10 @@ _version_decoder = msgspec.json.Decoder(_Version)
 _identity_decoder = msgspec.json.Decoder(Identity)
 
 
-def new_identity(*, node: str, cluster: str, inode: str, dice: Dice, replaces: str = "") -> Identity:
+def new_identity(*, node: str, cluster: str, inode: str, rng: Rng, replaces: str = "") -> Identity:
     """An identity with a fresh random store id."""
-    blank = Identity(FORMAT_VERSION, node, dice.token(_STORE_ID_BYTES).hex(), cluster, inode, "", replaces)
-    return msgspec.structs.replace(blank, crc32c=blank.seal())
+    blank = Identity(FORMAT_VERSION, node, rng.token(_STORE_ID_BYTES).hex(), cluster, inode, "", replaces)
+    return msgspec.structs.replace(blank, crc32c=blank.compute_checksum())
 
 
 def write_identity(disk: Disk, identity: Identity) -> None:
@@ -93,7 +93,7 @@ def read_identity(disk: Disk) -> Identity | None:
         identity = _identity_decoder.decode(raw)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _damaged(f"it does not parse: {error}") from error
-    if identity.crc32c != identity.seal():
+    if identity.crc32c != identity.compute_checksum():
         raise _damaged("checksum mismatch")
     return identity
 
@@ -132,8 +132,8 @@ def _too_new(version: int) -> StoreTooNew:
     )
 
 
-def _damaged(why: str) -> StoreCorrupt:
+def _damaged(reason: str) -> StoreCorrupt:
     return StoreCorrupt(
-        f"the identity file {IDENTITY_NAME} is damaged: {why}",
+        f"the identity file {IDENTITY_NAME} is damaged: {reason}",
         hint="this store can no longer vote; keep it for inspection and start with an empty directory",
     )

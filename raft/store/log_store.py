@@ -15,17 +15,17 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from raft.errors import DiskFull, StoreCorrupt, StoreError
-from raft.log import WHOLE
+from raft.log import EMPTY_BASE
 from raft.messages import Base, Entry, HardState, Snapshot, SnapshotId
-from raft.protocols import Dice, Disk
-from raft.store.compaction import Joined, horizon, join, kept
-from raft.store.frames import HEADER_BYTES as FRAME_HEADER_BYTES
+from raft.protocols import Rng, Disk
+from raft.store.compaction import RecoveredState, compactable_index, merge_with_snapshot, snapshots_to_keep
+from raft.store.frames import FRAME_HEADER_BYTES as FRAME_HEADER_BYTES
 from raft.store.frames import encode_body, encode_frame, frame_size
 from raft.store.identity import Identity, check_identity, new_identity, read_identity, write_identity
 from raft.store.recovery import Replay, has_frames, replay
 from raft.store.retirement import Retirement, retire
 from raft.store.segments import (
-    HEADER_BYTES,
+    SEGMENT_HEADER_BYTES,
     SEGMENT_BYTES,
     FillInterrupted,
     Segment,
@@ -52,7 +52,7 @@ class RecoveredLog(Struct, frozen=True):
 
     hard_state: HardState
     entries: tuple[Entry, ...]
-    base: Base = WHOLE
+    base: Base = EMPTY_BASE
     snapshot: Snapshot | None = None
 
 
@@ -76,43 +76,43 @@ class LogStore:
         self,
         disk: Disk,
         identity: Identity,
-        found: Replay,
-        joined: Joined,
+        replayed: Replay,
+        merged: RecoveredState,
         snapshots: SnapshotStore,
         *,
-        dice: Dice,
+        rng: Rng,
         segment_bytes: int,
     ) -> None:
-        assert found.live is not None, "recovery chose a segment to go on in"
+        assert replayed.live is not None, "recovery chose a segment to go on in"
         self.store_id = identity.store
         self.replaces = identity.replaces
         self.retired: Retirement | None = None
-        self.recovered = RecoveredLog(joined.hard_state, joined.entries, joined.base, joined.snapshot)
+        self.recovered = RecoveredLog(merged.hard_state, merged.entries, merged.base, merged.snapshot)
         self.snapshots = snapshots
-        self.hard_state = found.hard_state
-        self.last_index, self.last_term = _end(joined)
-        self.torn_bytes = found.torn_bytes
+        self.hard_state = replayed.hard_state
+        self.last_index, self.last_term = _end(merged)
+        self.torn_bytes = replayed.torn_bytes
         self.diverged = _DIVERGED_NAME in disk.names()
         self.full = False
         self.frames = 0
         self.bytes_written = 0
         self._disk = disk
-        self._dice = dice
+        self._rng = rng
         self._segment_bytes = segment_bytes
-        self._sequence = found.sequence
-        self._checksum = found.checksum
-        self._live = found.live
-        self._spares = found.spares
-        self._numbered = max(segment.number for segment in found.segments)
-        self._making = threading.Lock()
-        self._moving = threading.Lock()
+        self._sequence = replayed.sequence
+        self._checksum = replayed.checksum
+        self._live = replayed.live
+        self._spares = replayed.spares
+        self._last_number = max(segment.number for segment in replayed.segments)
+        self._create_lock = threading.Lock()
+        self._segments_lock = threading.Lock()
         self._closing = False
         self._broken: StoreError | None = None
-        highest, live = found.highest, found.live.number
-        before = [*found.leftovers, *(number for number in found.numbers if number < live)]
-        self._past = [(number, highest.get(number, 0)) for number in before]
+        highest, live = replayed.highest, replayed.live.number
+        before = [*replayed.leftovers, *(number for number in replayed.numbers if number < live)]
+        self._old_segments = [(number, highest.get(number, 0)) for number in before]
         self._highest = highest.get(live, 0)
-        self._began_index = found.base.index if found.base else 0
+        self._reset_index = replayed.base.index if replayed.base else 0
 
     @classmethod
     def open(
@@ -121,7 +121,7 @@ class LogStore:
         *,
         node_id: str,
         cluster_name: str,
-        dice: Dice,
+        rng: Rng,
         segment_bytes: int = SEGMENT_BYTES,
         retire_damaged: bool = False,
     ) -> LogStore:
@@ -139,35 +139,35 @@ class LogStore:
         disk.lock()
         try:
             try:
-                store = cls._recover(disk, node_id, cluster_name, dice, segment_bytes)
+                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes)
             except StoreCorrupt as damage:
                 if not retire_damaged:
                     raise
                 retired = retire(
-                    disk, damage, node_id=node_id, cluster_name=cluster_name, dice=dice, segment_bytes=segment_bytes
+                    disk, damage, node_id=node_id, cluster_name=cluster_name, rng=rng, segment_bytes=segment_bytes
                 )
-                store = cls._recover(disk, node_id, cluster_name, dice, segment_bytes)
+                store = cls._recover(disk, node_id, cluster_name, rng, segment_bytes)
                 store.retired = retired
         except BaseException as error:
             disk.close()
             if isinstance(error, OSError):
-                raise _disk_failed("the data directory could not be read", error) from error
+                raise _disk_error("the data directory could not be read", error) from error
             raise
         return store
 
     @classmethod
-    def _recover(cls, disk: Disk, node_id: str, cluster_name: str, dice: Dice, segment_bytes: int) -> LogStore:
+    def _recover(cls, disk: Disk, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int) -> LogStore:
         identity = read_identity(disk)
         if identity is None:
-            identity = _found_store(disk, node_id, cluster_name, dice, segment_bytes)
+            identity = _create_store(disk, node_id, cluster_name, rng, segment_bytes)
         check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())
         disk.sync_directory()  # the names listed here may not be durable yet
-        found = replay(disk, identity.store)
+        replayed = replay(disk, identity.store)
         snapshots = SnapshotStore.open(disk)
-        joined = join(found, snapshots.held)
-        store = cls(disk, identity, found, joined, snapshots, dice=dice, segment_bytes=segment_bytes)
-        if joined.superseded:  # a crash came between receiving a snapshot and resetting the log
-            store.append(joined.hard_state, (), joined.base)
+        merged = merge_with_snapshot(replayed, snapshots.complete)
+        store = cls(disk, identity, replayed, merged, snapshots, rng=rng, segment_bytes=segment_bytes)
+        if merged.superseded:  # a crash came between receiving a snapshot and resetting the log
+            store.append(merged.hard_state, (), merged.base)
         return store
 
     # -- preallocation --
@@ -182,7 +182,7 @@ class LogStore:
         """Allocated bytes available to proposals, excluding the reserve for terms and votes."""
         spares = self._spares
         segment = spares[-1] if spares else self._live
-        return max(0, segment.room_bytes - self._reserve_bytes(segment))
+        return max(0, segment.free_bytes - self._reserve_bytes(segment))
 
     def prepare_spare(self) -> None:
         """Create the next segment if there is no spare, and update `full`.
@@ -190,11 +190,11 @@ class LogStore:
         Raises:
             StoreError: The disk failed for a reason other than being full.
         """
-        with self._making:
+        with self._create_lock:
             if self._spares or self._closing:
                 return
             try:
-                self._make_spare(0, wanted=lambda: not self._closing)
+                self._create_spare(0, should_continue=lambda: not self._closing)
             except DiskFull:
                 self.full = True
             except FillInterrupted:
@@ -222,21 +222,21 @@ class LogStore:
             self.last_index, self.last_term = base.index, base.term
         self._check(hard_state, entries)
         written = 0
-        for part in _parts(entries):
+        for part in _split_into_frames(entries):
             written += self._append_frame(hard_state or self.hard_state, part, base)
             base = None
         self.bytes_written += written
         return written
 
-    def tidy(self, needed: Iterable[SnapshotId] = ()) -> int:
+    def collect_garbage(self, needed: Iterable[SnapshotId] = ()) -> int:
         """Delete obsolete segments and snapshots, except `needed`, and return the number of segments deleted.
 
         Blocks, so call it in a background thread. Raises OSError.
         """
-        keep = kept(self.snapshots.held, self._began_index)
+        keep = snapshots_to_keep(self.snapshots.complete, self._reset_index)
         self.snapshots.remove([*[snapshot.id for snapshot in keep], *needed])
-        upto, removed = horizon(keep), 0
-        while (number := self._unneeded(upto)) is not None:
+        upto, removed = compactable_index(keep), 0
+        while (number := self._pop_obsolete_segment(upto)) is not None:
             self._disk.remove(segment_name(number))
             removed += 1
         self._disk.sync_directory()
@@ -253,15 +253,15 @@ class LogStore:
         self._disk.sync_directory()
         self.diverged = diverged
 
-    def _unneeded(self, upto: int) -> int | None:
+    def _pop_obsolete_segment(self, upto: int) -> int | None:
         """Pop the oldest segment if it has no entries after `upto`.
 
         The segment with the last frame is always kept, because that frame holds the term and vote.
         """
-        with self._moving:
-            if not self._past or self._past[0][1] > upto or self._live.end <= HEADER_BYTES:
+        with self._segments_lock:
+            if not self._old_segments or self._old_segments[0][1] > upto or self._live.end <= SEGMENT_HEADER_BYTES:
                 return None
-            return self._past.pop(0)[0]
+            return self._old_segments.pop(0)[0]
 
     def close(self) -> None:
         """Close the segments and the directory. Completed appends are already durable."""
@@ -283,7 +283,7 @@ class LogStore:
 
     def _append_frame(self, hard_state: HardState, entries: Sequence[Entry], base: Base | None) -> int:
         body = encode_body(hard_state, entries, base)
-        if frame_size(len(body)) > self._live.room_bytes:
+        if frame_size(len(body)) > self._live.free_bytes:
             self._next_segment(frame_size(len(body)))
         first, last = (0, 0), (0, 0)
         if entries:
@@ -299,15 +299,15 @@ class LogStore:
         try:
             self._live.write(frame)
         except OSError as error:
-            self._broken = _disk_failed("the log could not be written", error)
+            self._broken = _disk_error("the log could not be written", error)
             raise self._broken from error
         self._sequence += 1
         self._checksum = checksum
         self.hard_state = hard_state
         if base is not None:
-            self._began_index = self._highest = base.index
-            with self._moving:
-                self._past = [(number, 0) for number, _ in self._past]
+            self._reset_index = self._highest = base.index
+            with self._segments_lock:
+                self._old_segments = [(number, 0) for number, _ in self._old_segments]
         if entries:
             self.last_index, self.last_term = last
             self._highest = max(self._highest, self.last_index)
@@ -316,37 +316,37 @@ class LogStore:
 
     def _next_segment(self, size: int) -> None:
         """Switch to the first spare segment that has `size` free bytes, creating one if needed."""
-        with self._making:
+        with self._create_lock:
             passed = [(self._live.number, self._highest)]
-            while self._spares and self._spares[0].room_bytes < size:
+            while self._spares and self._spares[0].free_bytes < size:
                 passed.append((self._spares[0].number, 0))
                 self._spares.pop(0).close()
             if not self._spares:
-                self._make_spare(size, wanted=lambda: True)
+                self._create_spare(size, should_continue=lambda: True)
             self._live.close()
-            with self._moving:
+            with self._segments_lock:
                 self._live = self._spares.pop(0)
-                self._past += passed
+                self._old_segments += passed
             self._highest = 0
 
-    def _make_spare(self, size: int, *, wanted: Callable[[], bool]) -> None:
-        number = self._numbered + 1
-        capacity = max(planned_bytes(number, self._segment_bytes), HEADER_BYTES + size)
+    def _create_spare(self, size: int, *, should_continue: Callable[[], bool]) -> None:
+        number = self._last_number + 1
+        capacity = max(planned_bytes(number, self._segment_bytes), SEGMENT_HEADER_BYTES + size)
         try:
             spare = create_segment(
                 self._disk,
                 number=number,
                 capacity=capacity,
                 store_id=self.store_id,
-                dice=self._dice,
-                wanted=wanted,
+                rng=self._rng,
+                should_continue=should_continue,
             )
         except DiskFull:
             raise
         except StoreError as error:
             self._broken = error
             raise
-        self._numbered = number
+        self._last_number = number
         self._spares.append(spare)
         self.full = False
 
@@ -354,26 +354,26 @@ class LogStore:
         return max(_RESERVE_BYTES_MIN, segment.capacity // _RESERVE_SHARE)
 
 
-def _end(joined: Joined) -> tuple[int, int]:
+def _end(merged: RecoveredState) -> tuple[int, int]:
     """Index and term of the last entry of the log, or of its base."""
-    if joined.entries:
-        return joined.entries[-1].index, joined.entries[-1].term
-    return joined.base.index, joined.base.term
+    if merged.entries:
+        return merged.entries[-1].index, merged.entries[-1].term
+    return merged.base.index, merged.base.term
 
 
-def _parts(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
+def _split_into_frames(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
     """Split the entries into one group per frame. Yields one empty group if there are no entries."""
-    start = held = 0
+    start = frame_bytes = 0
     for position, entry in enumerate(entries):
         size = len(entry.data) + ENTRY_OVERHEAD_BYTES
-        if held and held + size > FRAME_BODY_BYTES:
+        if frame_bytes and frame_bytes + size > FRAME_BODY_BYTES:
             yield entries[start:position]
-            start, held = position, 0
-        held += size
+            start, frame_bytes = position, 0
+        frame_bytes += size
     yield entries[start:]
 
 
-def _found_store(disk: Disk, node_id: str, cluster_name: str, dice: Dice, segment_bytes: int) -> Identity:
+def _create_store(disk: Disk, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int) -> Identity:
     """Create a new store: first a segment, then the identity file that marks the store as complete."""
     if has_frames(disk) or any(is_snapshot_file(name) for name in disk.names()):
         raise StoreCorrupt(
@@ -383,14 +383,14 @@ def _found_store(disk: Disk, node_id: str, cluster_name: str, dice: Dice, segmen
     for name in disk.names():  # left by an interrupted creation, and never used
         if segment_number(name) is not None:
             disk.remove(name)
-    identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), dice=dice)
-    first = create_segment(disk, number=1, capacity=planned_bytes(1, segment_bytes), store_id=identity.store, dice=dice)
+    identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng)
+    first = create_segment(disk, number=1, capacity=planned_bytes(1, segment_bytes), store_id=identity.store, rng=rng)
     first.close()
     write_identity(disk, identity)
     return identity
 
 
-def _disk_failed(what: str, error: OSError) -> StoreError:
+def _disk_error(what: str, error: OSError) -> StoreError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return StoreError(f"{what}: {error.strerror}", hint="free space on the disk of the data directory")
     return StoreError(f"{what}: {error}", hint="the disk may have lost data: check it, then restart the replica")

@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from raft.messages import Base, Entry, HardState
 from raft.protocols import Disk
-from raft.store.frames import ALIGNMENT_BYTES, MAGIC, Body, Header, decode_body, decode_header
-from raft.store.segments import HEADER_BYTES, Segment, corrupt, open_segment, segment_name, segment_number
+from raft.store.frames import ALIGNMENT_BYTES, FRAME_MAGIC, FrameBody, FrameHeader, decode_body, decode_header
+from raft.store.segments import SEGMENT_HEADER_BYTES, Segment, corrupt_error, open_segment, segment_name, segment_number
 
 _CHUNK_BYTES = 1 << 20
 _ZEROS = bytes(_CHUNK_BYTES)
@@ -46,47 +46,49 @@ class Replay:
         self.live: Segment | None = None
         self.spares: list[Segment] = []
         self.torn_bytes = 0
-        self.last: _Place | None = None
-        self.whole = True
+        self.last: _LastFrame | None = None
+        self.from_start = True
         self.first = 1
         self.base: Base | None = None
         self.highest: dict[int, int] = {}
         self.leftovers: list[int] = []
         self.numbers: list[int] = []
 
-    def front_is_gone(self) -> None:
+    def mark_compacted(self) -> None:
         """Record that segment 1 was deleted, so the first index and the start of the checksum chain are unknown."""
-        self.whole, self.first = False, 0
+        self.from_start, self.first = False, 0
 
-    def take(self, header: Header, body: Body, segment: int, where: str) -> None:
+    def apply_frame(self, header: FrameHeader, body: FrameBody, segment: int, where: str) -> None:
         """Replay one intact frame. Raises StoreCorrupt if it is inconsistent with the earlier frames."""
-        begins = not self.whole and self.sequence == 0
-        if not begins and (header.sequence != self.sequence + 1 or header.previous != self.checksum):
-            raise corrupt(f"{where} does not continue the chain (sequence {header.sequence} after {self.sequence})")
+        is_first = not self.from_start and self.sequence == 0
+        if not is_first and (header.sequence != self.sequence + 1 or header.previous != self.checksum):
+            raise corrupt_error(
+                f"{where} does not continue the chain (sequence {header.sequence} after {self.sequence})"
+            )
         before, after = self.hard_state, body.hard_state
         changed_vote = after.term == before.term and before.voted_for not in (None, after.voted_for)
         if after.term < before.term or changed_vote:
-            raise corrupt(f"{where} reverts term {before.term} or its vote")
+            raise corrupt_error(f"{where} reverts term {before.term} or its vote")
         if body.base is not None:
             self.entries, self.base, self.first = [], body.base, body.base.index + 1
             self.highest = {}
         if body.entries:
-            self._take_entries(header, body, where)
+            self._apply_entries(header, body, where)
         counted = max(header.last_index, body.base.index if body.base else 0)
         self.highest[segment] = max(self.highest.get(segment, 0), counted)
         self.hard_state = after
         self.sequence, self.checksum = header.sequence, header.checksum
 
-    def _take_entries(self, header: Header, body: Body, where: str) -> None:
+    def _apply_entries(self, header: FrameHeader, body: FrameBody, where: str) -> None:
         if header.first_index < self.first or not self.first:
-            if self.whole or self.base is not None:
-                raise corrupt(f"{where} overwrites entries that a snapshot covers")
+            if self.from_start or self.base is not None:
+                raise corrupt_error(f"{where} overwrites entries that a snapshot covers")
             self.entries, self.first = [], header.first_index
         keep = header.first_index - self.first
         if keep > len(self.entries):
-            raise corrupt(f"{where} leaves a gap before index {header.first_index}")
+            raise corrupt_error(f"{where} leaves a gap before index {header.first_index}")
         if header.last_term > body.hard_state.term or (keep and self.entries[keep - 1].term > header.first_term):
-            raise corrupt(f"{where} has entries of a wrong term")
+            raise corrupt_error(f"{where} has entries of a wrong term")
         del self.entries[keep:]
         self.entries.extend(body.entries)
 
@@ -96,7 +98,7 @@ class Replay:
             segment.close()
 
 
-class _Place(Struct):
+class _LastFrame(Struct):
     """The last intact frame: its segment, offset and bytes."""
 
     segment: Segment
@@ -104,7 +106,7 @@ class _Place(Struct):
     data: bytes
 
 
-class _Stop(Struct):
+class _ReadEnd(Struct):
     """Where reading a segment stopped. `dirty` means that non-zero bytes follow."""
 
     segment: Segment
@@ -121,13 +123,13 @@ def replay(disk: Disk, store_id: str) -> Replay:
     """
     result = Replay()
     try:
-        dirty: _Stop | None = None
+        dirty: _ReadEnd | None = None
         for segment in _open_all(disk, store_id, result):
             stop = _read_segment(result, segment, after_damage=dirty is not None)
-            if dirty is not None and (stop.dirty or stop.offset > HEADER_BYTES):
-                raise corrupt(f"{_place(dirty)} is damaged, and segment {segment.number} was written after it")
+            if dirty is not None and (stop.dirty or stop.offset > SEGMENT_HEADER_BYTES):
+                raise corrupt_error(f"{_location(dirty)} is damaged, and segment {segment.number} was written after it")
             dirty = dirty or (stop if stop.dirty else None)
-        _settle(result, dirty)
+        _repair(result, dirty)
     except BaseException:
         result.close()
         raise
@@ -142,7 +144,7 @@ def has_frames(disk: Disk) -> bool:
         file = disk.open(name)
         try:
             size = file.size()
-            for offset in range(HEADER_BYTES, size, _CHUNK_BYTES):
+            for offset in range(SEGMENT_HEADER_BYTES, size, _CHUNK_BYTES):
                 if not _all_zero(file.read_at(offset, _CHUNK_BYTES)):
                     return True
         finally:
@@ -154,10 +156,10 @@ def _open_all(disk: Disk, store_id: str, result: Replay) -> list[Segment]:
     """Open the consecutively numbered segments that end at the highest number. Earlier ones were being deleted."""
     numbers = sorted(number for name in disk.names() if (number := segment_number(name)) is not None)
     if not numbers:
-        raise corrupt(f"{segment_name(1)} is missing")
+        raise corrupt_error(f"{segment_name(1)} is missing")
     run = [number for place, number in enumerate(numbers) if numbers[-1] - number == len(numbers) - 1 - place]
     if run[0] > 1:
-        result.front_is_gone()
+        result.mark_compacted()
     for number in run:
         result.segments.append(open_segment(disk, segment_name(number), store_id))
     result.leftovers = [number for number in numbers if number < run[0]]
@@ -165,44 +167,44 @@ def _open_all(disk: Disk, store_id: str, result: Replay) -> list[Segment]:
     return result.segments
 
 
-def _read_segment(result: Replay, segment: Segment, *, after_damage: bool) -> _Stop:
+def _read_segment(result: Replay, segment: Segment, *, after_damage: bool) -> _ReadEnd:
     """Replay a segment's intact frames and check the bytes that follow them."""
     data = segment.file.read_at(0, segment.capacity)
-    offset = HEADER_BYTES
+    offset = SEGMENT_HEADER_BYTES
     while not after_damage and (header := decode_header(data, offset)) is not None:
         where = f"segment {segment.number} at byte {offset}"
         if header.segment_id != segment.id:
-            raise corrupt(f"{where} holds a frame of another segment")
+            raise corrupt_error(f"{where} holds a frame of another segment")
         body = decode_body(data, offset, header)
         if body is None:
             break
-        result.take(header, body, segment.number, where)
-        result.last = _Place(segment, offset, data[offset : offset + header.size])
+        result.apply_frame(header, body, segment.number, where)
+        result.last = _LastFrame(segment, offset, data[offset : offset + header.size])
         offset += header.size
     segment.end = offset
     dirty = not _all_zero(data[offset:])
     if dirty:
-        _refuse_unless_torn(data, offset, segment, result.sequence + 1)
-    return _Stop(segment, offset, dirty)
+        _raise_unless_torn(data, offset, segment, result.sequence + 1)
+    return _ReadEnd(segment, offset, dirty)
 
 
-def _refuse_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
+def _raise_unless_torn(data: bytes, offset: int, segment: Segment, sequence: int) -> None:
     """Raise StoreCorrupt if anything was written after the damaged frame `sequence` at `offset`."""
     where = f"segment {segment.number} at byte {offset}"
     header = decode_header(data, offset)
     if header is not None and not _all_zero(data[offset + header.size :]):
-        raise corrupt(f"{where} is damaged, and something was written after it")
-    found = data.find(MAGIC, offset + ALIGNMENT_BYTES)
+        raise corrupt_error(f"{where} is damaged, and something was written after it")
+    found = data.find(FRAME_MAGIC, offset + ALIGNMENT_BYTES)
     while found >= 0:
         later = decode_header(data, found)
         if later is not None and later.segment_id == segment.id and later.sequence > sequence:
-            raise corrupt(f"{where} is damaged, and frame {later.sequence} follows at byte {found}")
-        found = data.find(MAGIC, found + 1)
+            raise corrupt_error(f"{where} is damaged, and frame {later.sequence} follows at byte {found}")
+        found = data.find(FRAME_MAGIC, found + 1)
 
 
-def _settle(result: Replay, dirty: _Stop | None) -> None:
+def _repair(result: Replay, dirty: _ReadEnd | None) -> None:
     """Choose the live segment, erase any torn frame and sync the last intact frame again."""
-    written = [segment for segment in result.segments if segment.end > HEADER_BYTES]
+    written = [segment for segment in result.segments if segment.end > SEGMENT_HEADER_BYTES]
     live = dirty.segment if dirty is not None else (written[-1] if written else result.segments[0])
     result.live = live
     result.spares = [segment for segment in result.segments if segment.number > live.number]
@@ -239,5 +241,5 @@ def _all_zero(data: bytes) -> bool:
     )
 
 
-def _place(stop: _Stop) -> str:
+def _location(stop: _ReadEnd) -> str:
     return f"segment {stop.segment.number} at byte {stop.offset}"

@@ -3,7 +3,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from raft.errors import StoreCorrupt
-from raft.protocols import Dice, Disk
+from raft.protocols import Rng, Disk
 from raft.store.identity import IDENTITY_NAME, Identity, check_identity, new_identity, read_identity, write_identity
 from raft.store.segments import create_segment, planned_bytes
 
@@ -12,12 +12,12 @@ class Retirement(Struct, frozen=True):
     """A store retired at startup: its id, the subdirectory that holds its files, and the reason."""
 
     store: str
-    folder: str
-    why: str
+    directory: str
+    reason: str
 
 
 def retire(
-    disk: Disk, damage: StoreCorrupt, *, node_id: str, cluster_name: str, dice: Dice, segment_bytes: int
+    disk: Disk, damage: StoreCorrupt, *, node_id: str, cluster_name: str, rng: Rng, segment_bytes: int
 ) -> Retirement:
     """Move a corrupt store's files to ``retired-<store id>/`` and create an empty store with a new id.
 
@@ -30,18 +30,18 @@ def retire(
     """
     identity = _readable_identity(disk)
     if identity is None:  # otherwise a crash below would leave what looks like a new directory
-        identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), dice=dice, replaces="unknown")
+        identity = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng, replaces="unknown")
         write_identity(disk, identity)
     check_identity(identity, node=node_id, cluster=cluster_name, inode=disk.inode())
-    folder = f"retired-{identity.store}"
+    directory = f"retired-{identity.store}"
     for name in disk.names():
         if name != IDENTITY_NAME:
-            disk.set_aside(name, folder)
+            disk.set_aside(name, directory)
     disk.sync_directory()
-    fresh = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), dice=dice, replaces=identity.store)
-    create_segment(disk, number=1, capacity=planned_bytes(1, segment_bytes), store_id=fresh.store, dice=dice).close()
+    fresh = new_identity(node=node_id, cluster=cluster_name, inode=disk.inode(), rng=rng, replaces=identity.store)
+    create_segment(disk, number=1, capacity=planned_bytes(1, segment_bytes), store_id=fresh.store, rng=rng).close()
     write_identity(disk, fresh)
-    return Retirement(identity.store, folder, damage.message)
+    return Retirement(identity.store, directory, damage.message)
 
 
 def _readable_identity(disk: Disk) -> Identity | None:

@@ -11,15 +11,15 @@ from raft.protocols import Frozen
 from raft.store.log_store import LogStore
 
 
-class Ancestry(Struct, frozen=True):
+class PreviousGeneration(Struct, frozen=True):
     """The last known configuration and log position of the previous cluster generation."""
 
     configuration: Configuration
     end: Base
 
 
-def revive(
-    store: LogStore, node: str, ancestry: Ancestry, freeze_at: Callable[[int, int], Frozen], wall_us: int
+def force_new_cluster(
+    store: LogStore, node: str, previous: PreviousGeneration, freeze_at: Callable[[int, int], Frozen], wall_us: int
 ) -> Configuration:
     """Make `store` the only voter of a new cluster generation, and return its configuration.
 
@@ -37,15 +37,15 @@ def revive(
     Raises:
         StoreError, OSError: The disk failed. The call can be repeated.
     """
-    before, end = ancestry.configuration, ancestry.end
+    before, end = previous.configuration, previous.end
     term = max(end.term, store.hard_state.term) + 1
     base = Base(max(end.index + 1, store.last_index + 1, wall_us), term, end.prefix_hash)
-    gone = [each for each in members(before).values() if each != store.store_id]
+    dropped = [each for each in members(before).values() if each != store.store_id]
     configuration = Configuration(
         before.cluster_id,
         max(before.generation + 1, wall_us // 1000),
         {node: store.store_id},
-        retired=tuple(dict.fromkeys((*before.retired, *gone)))[-RETIRED_MAX:],
+        retired=tuple(dict.fromkeys((*before.retired, *dropped)))[-RETIRED_MAX:],
     )
     frozen = freeze_at(base.index, term)
     header = SnapshotHeader(base, base, base.index, encode_configuration(configuration))

@@ -32,14 +32,14 @@ from collections.abc import Callable
 import google_crc32c
 
 from raft.errors import DiskFull, StoreCorrupt, StoreError, StoreTooNew
-from raft.protocols import Dice, Disk, File
+from raft.protocols import Rng, Disk, File
 
 FORMAT_VERSION = 1
 SEGMENT_BYTES = 64 << 20
 """Default capacity; the first segments are smaller so that a new replica starts at once."""
 FIRST_SEGMENT_BYTES = 4 << 20
 _GROWTH_BITS = 2
-HEADER_BYTES = 512
+SEGMENT_HEADER_BYTES = 512
 SEGMENT_BYTES_MAX = 1 << 32
 _FILL_CHUNK_BYTES = 256 << 10
 _MAGIC = b"SkSg"
@@ -83,16 +83,16 @@ class Segment:
         self.number = number
         self.id = segment_id
         self.capacity = capacity
-        self.end = HEADER_BYTES
+        self.end = SEGMENT_HEADER_BYTES
 
     @property
-    def room_bytes(self) -> int:
+    def free_bytes(self) -> int:
         """Bytes left for frames."""
         return self.capacity - self.end
 
     def write(self, frame: bytes) -> None:
         """Write one frame and return once it is durable; raises OSError, then the segment is unusable."""
-        assert len(frame) <= self.room_bytes, "a frame fits into its segment"
+        assert len(frame) <= self.free_bytes, "a frame fits into its segment"
         self.file.write_at(self.end, frame)
         self.file.sync()
         self.end += len(frame)
@@ -111,7 +111,7 @@ def _always() -> bool:
 
 
 def create_segment(
-    disk: Disk, *, number: int, capacity: int, store_id: str, dice: Dice, wanted: Callable[[], bool] = _always
+    disk: Disk, *, number: int, capacity: int, store_id: str, rng: Rng, should_continue: Callable[[], bool] = _always
 ) -> Segment:
     """Create a zero-filled segment under a temporary name, sync it and rename it into place.
 
@@ -126,13 +126,13 @@ def create_segment(
         StoreError: Any other disk error.
     """
     name, new_name = segment_name(number), f"log-{number:016d}{_NEW_SUFFIX}"
-    segment_id = int.from_bytes(dice.token(_ID_BYTES), "little")
+    segment_id = int.from_bytes(rng.token(_ID_BYTES), "little")
     file: File | None = None
     try:
         if new_name in disk.names():
             disk.remove(new_name)
         file = disk.open(new_name, create=True)
-        _fill(file, _header(number, segment_id, capacity, store_id), capacity, wanted)
+        _fill(file, _header(number, segment_id, capacity, store_id), capacity, should_continue)
         disk.rename(new_name, name)
         disk.sync_directory()
     except FillInterrupted:
@@ -159,10 +159,10 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
     """
     file = disk.open(name)
     try:
-        raw = file.read_at(0, HEADER_BYTES)
+        raw = file.read_at(0, SEGMENT_HEADER_BYTES)
         length = 8 + _HEADER.size
         if len(raw) < length or raw[:4] != _MAGIC or _U32.unpack_from(raw, 4)[0] != google_crc32c.value(raw[8:length]):
-            raise corrupt(f"the header of {name} is damaged")
+            raise corrupt_error(f"the header of {name} is damaged")
         version, number, segment_id, capacity, owner = _HEADER.unpack_from(raw, 8)
         if version > FORMAT_VERSION:
             raise StoreTooNew(
@@ -170,19 +170,19 @@ def open_segment(disk: Disk, name: str, store_id: str) -> Segment:
                 hint="start the newer version of Skerry that wrote it",
             )
         if segment_name(number) != name or owner.hex() != store_id:
-            raise corrupt(f"{name} was written as segment {number} of store {owner.hex()}, not of {store_id}")
+            raise corrupt_error(f"{name} was written as segment {number} of store {owner.hex()}, not of {store_id}")
         if file.size() != capacity:
-            raise corrupt(f"{name} has {file.size()} bytes instead of {capacity}")
+            raise corrupt_error(f"{name} has {file.size()} bytes instead of {capacity}")
     except BaseException:
         file.close()
         raise
     return Segment(file, number=number, segment_id=segment_id, capacity=capacity)
 
 
-def corrupt(why: str) -> StoreCorrupt:
+def corrupt_error(reason: str) -> StoreCorrupt:
     """Return the error for log damage that is not just a torn last write."""
     return StoreCorrupt(
-        f"the log is damaged beyond a torn tail: {why}",
+        f"the log is damaged beyond a torn tail: {reason}",
         hint="this store is retired and never votes again; keep it for inspection, start the replica with an empty"
         " directory and let it join under a new store id",
     )
@@ -190,16 +190,16 @@ def corrupt(why: str) -> StoreCorrupt:
 
 def _header(number: int, segment_id: int, capacity: int, store_id: str) -> bytes:
     covered = _HEADER.pack(FORMAT_VERSION, number, segment_id, capacity, bytes.fromhex(store_id))
-    return (_MAGIC + _U32.pack(google_crc32c.value(covered)) + covered).ljust(HEADER_BYTES, b"\0")
+    return (_MAGIC + _U32.pack(google_crc32c.value(covered)) + covered).ljust(SEGMENT_HEADER_BYTES, b"\0")
 
 
-def _fill(file: File, header: bytes, capacity: int, wanted: Callable[[], bool]) -> None:
+def _fill(file: File, header: bytes, capacity: int, should_continue: Callable[[], bool]) -> None:
     """Write the header and zeros, syncing each chunk so that the live segment's syncs are not delayed."""
     file.write_at(0, header + bytes(min(_FILL_CHUNK_BYTES, capacity) - len(header)))
     file.sync()
     zeros = bytes(_FILL_CHUNK_BYTES)
     for offset in range(_FILL_CHUNK_BYTES, capacity, _FILL_CHUNK_BYTES):
-        if not wanted():
+        if not should_continue():
             raise FillInterrupted
         file.write_at(offset, zeros[: capacity - offset])
         file.sync()

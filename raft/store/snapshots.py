@@ -24,7 +24,7 @@ import google_crc32c
 import msgspec
 
 from raft.errors import StoreCorrupt, StoreTooNew
-from raft.messages import UNREADABLE, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotId
+from raft.messages import DECODE_ERRORS, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotId
 from raft.protocols import Disk, File
 
 FORMAT_VERSION = 1
@@ -60,7 +60,7 @@ def file_name(snapshot: SnapshotId, suffix: str = _SUFFIX) -> str:
     )
 
 
-class _Growing:
+class _Appender:
     """Append to a file, keeping a running checksum and syncing periodically."""
 
     def __init__(self, file: File) -> None:
@@ -83,17 +83,17 @@ class _Growing:
 
 def write_file(file: File, header: SnapshotHeader, chunks: Iterable[bytes]) -> Snapshot:
     """Write a whole snapshot into an empty file and sync it; raises OSError."""
-    growing = _Growing(file)
+    appender = _Appender(file)
     head = _encoder.encode(header)
-    growing.add(_PRELUDE.pack(_MAGIC, FORMAT_VERSION, len(head), google_crc32c.value(head)), head)
+    appender.add(_PRELUDE.pack(_MAGIC, FORMAT_VERSION, len(head), google_crc32c.value(head)), head)
     for chunk in chunks:
         for start in range(0, len(chunk), RECORD_BYTES_MAX):
             data = bytes(chunk[start : start + RECORD_BYTES_MAX])
-            growing.add(_RECORD.pack(len(data), google_crc32c.value(data)), data)
-    checksum = growing.checksum
-    growing.add(_TRAILER.pack(0, checksum, _END))
+            appender.add(_RECORD.pack(len(data), google_crc32c.value(data)), data)
+    checksum = appender.checksum
+    appender.add(_TRAILER.pack(0, checksum, _END))
     file.sync()
-    return Snapshot(header, growing.size, checksum)
+    return Snapshot(header, appender.size, checksum)
 
 
 class Reader:
@@ -126,7 +126,7 @@ class Reader:
             data = raw[_RECORD.size :]
             if google_crc32c.value(data) != checksum:
                 raise self._damaged("record checksum mismatch")
-            self._took(raw)
+            self._consume(raw)
             yield data
 
     def _read_header(self) -> SnapshotHeader:
@@ -143,9 +143,9 @@ class Reader:
             )
         try:
             header = _decoder.decode(raw[_PRELUDE.size :])
-        except UNREADABLE as error:
+        except DECODE_ERRORS as error:
             raise self._damaged(f"its header does not parse: {error}") from error
-        self._took(raw)
+        self._consume(raw)
         return header
 
     def _end(self) -> None:
@@ -163,12 +163,12 @@ class Reader:
             raise self._damaged("it is truncated")
         return raw
 
-    def _took(self, raw: bytes) -> None:
+    def _consume(self, raw: bytes) -> None:
         self._checksum = google_crc32c.extend(self._checksum, raw)
         self.offset += len(raw)
 
-    def _damaged(self, why: str) -> SnapshotDamaged:
-        return SnapshotDamaged(f"the snapshot file {self._name} is damaged: {why}", hint="it is not loaded")
+    def _damaged(self, reason: str) -> SnapshotDamaged:
+        return SnapshotDamaged(f"the snapshot file {self._name} is damaged: {reason}", hint="it is not loaded")
 
 
 def read_file(file: File, name: str) -> Snapshot:
@@ -213,10 +213,10 @@ class SnapshotStore:
         resumed: How many transfers resumed from a partial file.
     """
 
-    def __init__(self, disk: Disk, held: list[Snapshot], damaged: list[str]) -> None:
+    def __init__(self, disk: Disk, complete: list[Snapshot], damaged: list[str]) -> None:
         self._disk = disk
-        self._held = tuple(sorted(held, key=lambda each: (each.index, each.checksum), reverse=True))
-        self._changing = threading.Lock()
+        self._snapshots = tuple(sorted(complete, key=lambda each: (each.index, each.checksum), reverse=True))
+        self._lock = threading.Lock()
         self._incoming: _Incoming | None = None
         self.damaged = damaged
         self.resumed = 0
@@ -224,7 +224,7 @@ class SnapshotStore:
     @classmethod
     def open(cls, disk: Disk) -> SnapshotStore:
         """Verify all snapshots, rename corrupt ones and delete unfinished local ones. Raises OSError."""
-        held: list[Snapshot] = []
+        complete: list[Snapshot] = []
         damaged: list[str] = []
         for name in disk.names():
             if not is_snapshot_file(name):
@@ -232,33 +232,33 @@ class SnapshotStore:
             if name.endswith(_NEW):
                 disk.remove(name)
             elif name.endswith(_SUFFIX):
-                found = _checked(disk, name)
+                found = _verify(disk, name)
                 if found is None:
                     damaged.append(name)
                     disk.rename(name, name.removesuffix(_SUFFIX) + _DAMAGED)
                 else:
-                    held.append(found)
+                    complete.append(found)
         disk.sync_directory()
-        return cls(disk, held, damaged)
+        return cls(disk, complete, damaged)
 
     @property
-    def held(self) -> tuple[Snapshot, ...]:
+    def complete(self) -> tuple[Snapshot, ...]:
         """The complete, durable snapshots, newest first."""
-        return self._held
+        return self._snapshots
 
     # -- local snapshots --
 
     def write(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> Snapshot:
         """Write a local snapshot durably. Raises OSError, or whatever `chunks` raises."""
-        aside = f"{_PREFIX}{header.base.index:016d}-{header.base.term:016d}{_NEW}"
-        if aside in self._disk.names():
-            self._disk.remove(aside)
-        file = self._disk.open(aside, create=True)
+        temporary = f"{_PREFIX}{header.base.index:016d}-{header.base.term:016d}{_NEW}"
+        if temporary in self._disk.names():
+            self._disk.remove(temporary)
+        file = self._disk.open(temporary, create=True)
         try:
             snapshot = write_file(file, header, chunks)
-            self._disk.rename(aside, file_name(snapshot.id))
+            self._disk.rename(temporary, file_name(snapshot.id))
         except BaseException:
-            _drop(self._disk, aside)
+            _drop(self._disk, temporary)
             raise
         finally:
             file.close()
@@ -309,26 +309,26 @@ class SnapshotStore:
     def remove(self, keep: Iterable[SnapshotId]) -> None:
         """Remove all snapshots but these.  Raises OSError."""
         kept = list(keep)
-        for snapshot in self._held:
+        for snapshot in self._snapshots:
             if snapshot.id not in kept:
                 self._forget(snapshot.id)
                 self._disk.remove(file_name(snapshot.id))
 
     # -- received snapshots --
 
-    def take(self, chunk: SnapshotChunk) -> tuple[int, Snapshot | None]:
+    def write_chunk(self, chunk: SnapshotChunk) -> tuple[int, Snapshot | None]:
         """Write the chunk if it is the next one. Return the next offset, and the snapshot once it is complete.
 
         A file that fails verification is deleted and requested again from offset 0. It is also deleted after any disk
         error, because a later successful sync does not cover data that a failed one dropped. Raises OSError.
         """
         try:
-            return self._take(chunk)
+            return self._write_chunk(chunk)
         except OSError:
-            self._throw_away()
+            self._discard_incoming()
             raise
 
-    def _take(self, chunk: SnapshotChunk) -> tuple[int, Snapshot | None]:
+    def _write_chunk(self, chunk: SnapshotChunk) -> tuple[int, Snapshot | None]:
         incoming = self._incoming
         if incoming is None or incoming.snapshot != chunk.snapshot:
             incoming = self._receive(chunk.snapshot)
@@ -341,7 +341,7 @@ class SnapshotStore:
                 incoming.unsynced = 0
         if incoming.offset < chunk.snapshot.size_bytes:
             return incoming.offset, None
-        complete = self._complete(incoming)
+        complete = self._finish_incoming(incoming)
         return (incoming.offset if complete else 0), complete
 
     def _receive(self, snapshot: SnapshotId) -> _Incoming:
@@ -356,14 +356,14 @@ class SnapshotStore:
         self.resumed += incoming.offset > 0
         return incoming
 
-    def _complete(self, incoming: _Incoming) -> Snapshot | None:
+    def _finish_incoming(self, incoming: _Incoming) -> Snapshot | None:
         name = file_name(incoming.snapshot, _PART)
         try:
             snapshot = read_file(incoming.file, name)
         except SnapshotDamaged:
             snapshot = None
         if snapshot is None or snapshot.id != incoming.snapshot:
-            self._throw_away()
+            self._discard_incoming()
             return None
         incoming.file.sync()
         self._disk.rename(name, file_name(snapshot.id))
@@ -372,7 +372,7 @@ class SnapshotStore:
         self._add(snapshot)
         return snapshot
 
-    def _throw_away(self) -> None:
+    def _discard_incoming(self) -> None:
         """Delete the partial file being received."""
         if self._incoming is not None:
             name = file_name(self._incoming.snapshot, _PART)
@@ -380,13 +380,13 @@ class SnapshotStore:
             _drop(self._disk, name)
 
     def _add(self, snapshot: Snapshot) -> None:
-        with self._changing:
-            held = [snapshot, *[each for each in self._held if each.id != snapshot.id]]
-            self._held = tuple(sorted(held, key=lambda each: (each.index, each.checksum), reverse=True))
+        with self._lock:
+            complete = [snapshot, *[each for each in self._snapshots if each.id != snapshot.id]]
+            self._snapshots = tuple(sorted(complete, key=lambda each: (each.index, each.checksum), reverse=True))
 
     def _forget(self, snapshot: SnapshotId) -> None:
-        with self._changing:
-            self._held = tuple(each for each in self._held if each.id != snapshot)
+        with self._lock:
+            self._snapshots = tuple(each for each in self._snapshots if each.id != snapshot)
 
     def close(self) -> None:
         """Close the partial file being received, if any."""
@@ -395,7 +395,7 @@ class SnapshotStore:
             self._incoming = None
 
 
-def _checked(disk: Disk, name: str) -> Snapshot | None:
+def _verify(disk: Disk, name: str) -> Snapshot | None:
     """Return the snapshot in the named file, or None if it is corrupt."""
     file = disk.open(name)
     try:

@@ -7,14 +7,14 @@ import asyncio
 from cluster.http import Call
 from scheduler.api.services import READ_S, Services
 
-MEDIA = "application/vnd.skerry.backup"
-SNAPSHOT_S = 60.0
+BACKUP_MEDIA_TYPE = "application/vnd.skerry.backup"
+SNAPSHOT_TIMEOUT_S = 60.0
 CHUNK_BYTES = 1 << 20
-WRITE_S = 30.0
+SEND_TIMEOUT_S = 30.0
 """Timeout for a client that stops reading."""
 
 
-class Backup:
+class BackupHandler:
     """Handler for `/v1/backup`."""
 
     def __init__(self, services: Services) -> None:
@@ -22,16 +22,16 @@ class Backup:
 
     async def stream(self, call: Call) -> None:
         """Stream a snapshot that includes every write acknowledged before this request."""
-        index = await self._services.door.barrier(timeout_s=READ_S)
-        snapshot, file = await self._services.snapshot(index, timeout_s=SNAPSHOT_S)
+        index = await self._services.proposer.barrier(timeout_s=READ_S)
+        snapshot, file = await self._services.snapshot(index, timeout_s=SNAPSHOT_TIMEOUT_S)
         try:
             headers = {"Cache-Control": "no-store"}
-            stream = await call.request.begin(media=MEDIA, headers=headers, length=snapshot.size_bytes)
+            stream = await call.request.begin(media=BACKUP_MEDIA_TYPE, headers=headers, length=snapshot.size_bytes)
             for offset in range(0, snapshot.size_bytes, CHUNK_BYTES):
                 data = await asyncio.to_thread(file.read_at, offset, CHUNK_BYTES)
-                async with asyncio.timeout(WRITE_S):
+                async with asyncio.timeout(SEND_TIMEOUT_S):
                     await stream.write(data)
-            await asyncio.wait_for(stream.end(), WRITE_S)
+            await asyncio.wait_for(stream.end(), SEND_TIMEOUT_S)
         except (ConnectionError, TimeoutError, OSError):
             call.request.abort()  # the client sees a truncated response
         finally:

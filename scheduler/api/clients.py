@@ -16,14 +16,14 @@ from scheduler.state.locks import LockRow
 WAIT_MS_MAX = 60_000
 
 
-class OpenCall(Struct, forbid_unknown_fields=True):
+class OpenSessionRequest(Struct, forbid_unknown_fields=True):
     """Request to open a session. `ttl_ms` is its lifetime without renewal, and `client` is a display name."""
 
     ttl_ms: TtlMs = 10_000
     client: Annotated[str, Meta(max_length=128)] = ""
 
 
-class AcquireCall(Struct, forbid_unknown_fields=True):
+class AcquireRequest(Struct, forbid_unknown_fields=True):
     """Request to acquire a lock. `serial` increases with each request of the session and makes retries safe."""
 
     session: Identity
@@ -32,14 +32,14 @@ class AcquireCall(Struct, forbid_unknown_fields=True):
     """How long to wait for the lock. With 0, the request fails at once if another session holds it."""
 
 
-class ReleaseCall(Struct, forbid_unknown_fields=True):
+class ReleaseRequest(Struct, forbid_unknown_fields=True):
     """Request to release a lock."""
 
     session: Identity
     serial: Serial
 
 
-class Clients:
+class LockHandlers:
     """Handlers for `/v1/sessions` and `/v1/locks`."""
 
     def __init__(self, services: Services) -> None:
@@ -48,7 +48,7 @@ class Clients:
 
     async def open(self, call: Call) -> dict[str, Any]:
         """Open a session."""
-        body: OpenCall = call.body
+        body: OpenSessionRequest = call.body
         opened = await self._sessions.open(body.ttl_ms, body.client, timeout_s=WRITE_S)
         return {"v": 1, "session": opened.session, "ttl_ms": opened.ttl_ms, "index": opened.index}
 
@@ -66,7 +66,7 @@ class Clients:
         """Acquire a lock, or queue for it."""
         lock, body = _lock_path(call), call.body
         if not self._services.generation():  # still joining: tokens would have generation 0
-            await self._services.door.barrier(timeout_s=WRITE_S)
+            await self._services.proposer.barrier(timeout_s=WRITE_S)
         result = await self._sessions.acquire(
             body.session, body.serial, lock, wait_s=body.wait_ms / 1000, timeout_s=WRITE_S
         )
@@ -81,21 +81,23 @@ class Clients:
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List the locks that are held."""
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, "locks": [self._shown(row) for row in state.books.locks.named]}
+        return {"v": 1, "index": state.index, "locks": [self._describe(row) for row in state.store.locks.named]}
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one lock. An unknown lock is reported as free."""
         lock = _lock_path(call)
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        row = state.books.locks.get(lock)
-        shown = {"lock": lock, "state": "free"} if row is None else {**self._shown(row), "line": list(row.waiting)}
-        return {"v": 1, "index": state.index, **shown}
+        row = state.store.locks.get(lock)
+        document = (
+            {"lock": lock, "state": "free"} if row is None else {**self._describe(row), "line": list(row.waiting)}
+        )
+        return {"v": 1, "index": state.index, **document}
 
-    def _shown(self, row: LockRow) -> dict[str, Any]:
-        session = self._services.state.books.clients.get(row.session)
+    def _describe(self, row: LockRow) -> dict[str, Any]:
+        session = self._services.state.store.clients.get(row.session)
         return {
             "lock": row.lock,
             "state": "held",

@@ -13,17 +13,17 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.http import Call
-from cluster.network import Outflow
+from cluster.network import BodyWriter
 from raft.errors import Overloaded
 from scheduler.api.services import Services
-from scheduler.changelog import lines
+from scheduler.changelog import encode_lines
 
 STREAMS_MAX = 64
 HEARTBEAT_S = 5.0
-WRITE_S = 10.0
+SEND_TIMEOUT_S = 10.0
 """Timeout for a client that stops reading."""
 LINES_MAX = 256
-MEDIA = "application/x-ndjson"
+NDJSON = "application/x-ndjson"
 INDEX_MAX = 1 << 62
 
 
@@ -34,12 +34,14 @@ class EventsQuery(Struct, frozen=True):
     """The last log index that the client has seen."""
 
 
-class Events:
+class EventStreamHandler:
     """Handler for `/v1/events`."""
 
-    def __init__(self, services: Services, *, heartbeat_s: float = HEARTBEAT_S, write_s: float = WRITE_S) -> None:
+    def __init__(
+        self, services: Services, *, heartbeat_s: float = HEARTBEAT_S, write_s: float = SEND_TIMEOUT_S
+    ) -> None:
         self._services = services
-        self._open = 0
+        self._open_streams = 0
         self._heartbeat_s = heartbeat_s
         self._write_s = write_s
         self._stopping = False
@@ -47,50 +49,50 @@ class Events:
     def close(self) -> None:
         """End all streams with an ``end`` line."""
         self._stopping = True
-        self._services.changelog.wake()
+        self._services.event_broker.wake()
 
     async def stream(self, call: Call) -> None:
         """Stream the changes that this replica applied after ``?since=``."""
         query: EventsQuery = call.query
-        if self._open >= STREAMS_MAX:
+        if self._open_streams >= STREAMS_MAX:
             raise Overloaded(f"{STREAMS_MAX} event streams are already open", hint="try another replica")
-        self._open += 1
+        self._open_streams += 1
         try:
-            stream = await call.request.begin(media=MEDIA, headers={"Cache-Control": "no-store"})
+            stream = await call.request.begin(media=NDJSON, headers={"Cache-Control": "no-store"})
             await self._follow(stream, query.since)
             await asyncio.wait_for(stream.end(), self._write_s)
         except (ConnectionError, TimeoutError):
             call.request.abort()  # the client disconnected or stopped reading
         finally:
-            self._open -= 1
+            self._open_streams -= 1
 
-    async def _follow(self, stream: Outflow, since: int) -> None:
-        changelog = self._services.changelog
-        position = min(since, changelog.last_index)
-        if since > changelog.last_index:
-            await self._say(stream, "gap", changelog.last_index, why="ahead of this replica")
-        elif since < changelog.forgotten_index:
-            position = changelog.forgotten_index
-            await self._say(stream, "gap", position, since=since, why="no longer known")
+    async def _follow(self, stream: BodyWriter, since: int) -> None:
+        broker = self._services.event_broker
+        position = min(since, broker.last_index)
+        if since > broker.last_index:
+            await self._write_control(stream, "gap", broker.last_index, why="ahead of this replica")
+        elif since < broker.dropped_index:
+            position = broker.dropped_index
+            await self._write_control(stream, "gap", position, since=since, why="no longer known")
         while not self._stopping:
-            if position < changelog.forgotten_index:
+            if position < broker.dropped_index:
                 hint = f"resume with ?since={position}"
-                await self._say(stream, "dropped", position, why="too slow", hint=hint)
+                await self._write_control(stream, "dropped", position, why="too slow", hint=hint)
                 return
-            position, count, data = changelog.after(position, LINES_MAX)
+            position, count, data = broker.after(position, LINES_MAX)
             if count:
                 await self._write(stream, data)
                 if count >= LINES_MAX:
                     await asyncio.sleep(0)  # writes may not yield, and the backlog may be long
                 continue
-            position = changelog.last_index
-            if not await changelog.wait(position, self._heartbeat_s):
-                await self._say(stream, "heartbeat", position)
-        await self._say(stream, "end", position, why="the replica stops")
+            position = broker.last_index
+            if not await broker.wait(position, self._heartbeat_s):
+                await self._write_control(stream, "heartbeat", position)
+        await self._write_control(stream, "end", position, why="the replica stops")
 
-    async def _say(self, stream: Outflow, kind: str, index: int, **fields: Any) -> None:
-        await self._write(stream, lines([(index, (kind, fields))]))
+    async def _write_control(self, stream: BodyWriter, kind: str, index: int, **fields: Any) -> None:
+        await self._write(stream, encode_lines([(index, (kind, fields))]))
 
-    async def _write(self, stream: Outflow, data: bytes) -> None:
+    async def _write(self, stream: BodyWriter, data: bytes) -> None:
         async with asyncio.timeout(self._write_s):
             await stream.write(data)

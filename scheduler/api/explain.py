@@ -4,13 +4,13 @@ from typing import Any
 
 from cluster.http import Call
 from scheduler.api.jobs import job_path
-from scheduler.api.services import Services, holders, missing
+from scheduler.api.services import Services, session_holders, disconnected_nodes
 from scheduler.errors import JobError
 from scheduler.explain import explain, reason_only
 from scheduler.model import job_id
 
 
-class Explain:
+class ExplainHandler:
     """Handler for `/v1/explain`."""
 
     def __init__(self, services: Services) -> None:
@@ -18,14 +18,14 @@ class Explain:
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Explain a job's placement, or why it is pending. Nodes without a session count as disconnected."""
-        await self._services.fresh(call.query)
-        held = holders(await self._services.rows())
+        await self._services.read_barrier(call.query)
+        sessions = session_holders(await self._services.replica_statuses())
         state = self._services.state
         key = job_id(*job_path(call))
         try:
-            found = explain(state, key, self._services.wall_ms(), missing(state, held))
+            found = explain(state, key, self._services.wall_ms(), disconnected_nodes(state, sessions))
         except JobError as error:
             found = reason_only(state, *await self._services.quarantine(error, key))
         if found is None:
-            raise self._services.no_job(key)
+            raise self._services.job_not_found(key)
         return {"v": 1, "index": state.index, **found}

@@ -38,7 +38,7 @@ class LogsQuery(ReadQuery, frozen=True):
 _cursor_decoder = msgspec.json.Decoder(dict[str, str])
 
 
-class Logs:
+class LogsHandler:
     """Handler for `/v1/logs`."""
 
     def __init__(self, services: Services) -> None:
@@ -48,16 +48,16 @@ class Logs:
         """Return the lines after the cursor, for allocation ``namespace/name.0`` or job ``namespace/name``."""
         query: LogsQuery = call.query
         cursors = decode_cursor(query.cursor)
-        await self._services.fresh(query)
+        await self._services.read_barrier(query)
         allocations = self._allocations(call.path["namespace"], call.path["name"])
-        placed = [one for one in allocations if one["node"] is not None][:ALLOCATIONS_MAX]
-        nodes = {one["id"]: one["node"] for one in placed}
+        placed = [entry for entry in allocations if entry["node"] is not None][:ALLOCATIONS_MAX]
+        nodes = {entry["id"]: entry["node"] for entry in placed}
         output = await self._services.output.read(nodes, cursors, lines_max=query.lines_max, wait_ms=query.wait_ms)
         # An agent knows only that its attempt has ended. The cluster state says whether another will follow.
-        finished = not any(one["waiting"] or one["state"] in LIVE for one in allocations)
+        finished = not any(entry["waiting"] or entry["state"] in LIVE for entry in allocations)
         if output.ended and not finished and not output.lines:
             await asyncio.sleep(min(query.wait_ms, RESTART_POLL_MS) / 1000)
-        starting = {one["id"] for one in placed if one["state"] == AllocationState.PLACED}
+        starting = {entry["id"] for entry in placed if entry["state"] == AllocationState.PLACED}
         return {
             "v": 1,
             "lines": output.lines,
@@ -82,8 +82,8 @@ class Logs:
             return [allocation]
         job = state.job(key)
         if job is None:
-            raise self._services.no_job(key)
-        if all(one["node"] is None for one in job["allocations"]):
+            raise self._services.job_not_found(key)
+        if all(entry["node"] is None for entry in job["allocations"]):
             raise AllocationNotFound(f"no allocation of {key} has been placed yet", hint=f"see `skerry explain {key}`")
         return list(job["allocations"])
 

@@ -13,7 +13,7 @@ from cluster.settings import ADDRESS_PATTERN, ID_PATTERN
 from scheduler.members import Add, Members, Promote, Remove
 
 
-class AddCall(Struct, forbid_unknown_fields=True):
+class AddMemberRequest(Struct, forbid_unknown_fields=True):
     """Request to add a replica. `address` is the ``host:port`` at which other replicas reach its peer port."""
 
     id: Annotated[str, Meta(min_length=1, pattern=ID_PATTERN)]
@@ -21,13 +21,13 @@ class AddCall(Struct, forbid_unknown_fields=True):
     learner: bool = False
 
 
-class TransferCall(Struct, forbid_unknown_fields=True):
+class TransferRequest(Struct, forbid_unknown_fields=True):
     """Request to transfer leadership. If `to` is empty, the leader picks the target."""
 
     to: Annotated[str, Meta(pattern=ID_PATTERN)] = ""
 
 
-class MemberRoutes:
+class MemberHandlers:
     """Handlers for `/v1/members`."""
 
     def __init__(self, members: Members) -> None:
@@ -39,23 +39,23 @@ class MemberRoutes:
 
     async def add(self, call: Call) -> dict[str, Any]:
         """Add a replica as a learner. Unless `learner` is set, it becomes a voter once it has caught up."""
-        body: AddCall = call.body
+        body: AddMemberRequest = call.body
         if not body.address.rpartition(":")[0] or body.address.endswith(":0"):
             raise BadRequest(f"{body.address!r} has no host or no port", hint="use the replica's peer address")
-        return await self._changed(Add(body.id, body.address, body.learner))
+        return await self._change(Add(body.id, body.address, body.learner))
 
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove a replica, whether or not it is running."""
-        return await self._changed(Remove(call.path["member"]))
+        return await self._change(Remove(call.path["member"]))
 
     async def promote(self, call: Call) -> dict[str, Any]:
         """Promote a learner to voter."""
-        return await self._changed(Promote(call.path["member"]))
+        return await self._change(Promote(call.path["member"]))
 
     async def transfer(self, call: Call) -> dict[str, Any]:
         """Transfer leadership."""
         return {"v": 1, "leader": await self._members.transfer(call.body.to)}
 
-    async def _changed(self, wish: Add | Remove | Promote) -> dict[str, Any]:
-        index = await self._members.change(wish)
-        return {"v": 1, "id": wish.id, "index": index}
+    async def _change(self, change: Add | Remove | Promote) -> dict[str, Any]:
+        index = await self._members.change(change)
+        return {"v": 1, "id": change.id, "index": index}

@@ -20,7 +20,7 @@ _NAME = re.compile(NAME_PATTERN)
 _Amount = Annotated[str, Meta(max_length=64)]
 
 
-class NamespaceCall(Struct, forbid_unknown_fields=True):
+class SetNamespaceRequest(Struct, forbid_unknown_fields=True):
     """Request to set quotas, such as ``{"cpu": "8", "memory": "16Gi"}``, or to remove them."""
 
     put: Annotated[dict[QuotaName, _Amount], Meta(max_length=QUOTAS_MAX)] = {}
@@ -29,7 +29,7 @@ class NamespaceCall(Struct, forbid_unknown_fields=True):
     """The fair-share weight. None leaves it unchanged."""
 
 
-class Namespaces:
+class NamespaceHandlers:
     """Handlers for `/v1/namespaces`."""
 
     def __init__(self, services: Services) -> None:
@@ -37,20 +37,20 @@ class Namespaces:
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List the namespaces that have jobs, a quota or a weight."""
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, "namespaces": namespaces(state.books)}
+        return {"v": 1, "index": state.index, "namespaces": namespaces(state.store)}
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one namespace. Every valid name exists implicitly."""
         name = _name(call)
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, **namespaces_named(state.books, [name])[0]}
+        return {"v": 1, "index": state.index, **namespaces_named(state.store, [name])[0]}
 
     async def set(self, call: Call) -> dict[str, Any]:
         """Change quotas and weight. Running allocations are not stopped."""
-        body: NamespaceCall = call.body
+        body: SetNamespaceRequest = call.body
         try:
             put = {name: parse_amount(name, text) for name, text in body.put.items()}
         except UnitError as error:
@@ -59,13 +59,13 @@ class Namespaces:
 
     async def remove(self, call: Call) -> dict[str, Any]:
         """Remove all quotas and reset the weight."""
-        return await self._propose(SetNamespace(_name(call), {}, (), 1, self._now_ms(), afresh=True))
+        return await self._propose(SetNamespace(_name(call), {}, (), 1, self._now_ms(), reset=True))
 
     def _now_ms(self) -> int:
         return self._services.wall_ms()
 
     async def _propose(self, command: SetNamespace) -> dict[str, Any]:
-        result = (await self._services.door.propose(command, timeout_s=WRITE_S)).granted()
+        result = (await self._services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
         return {"v": 1, "namespace": command.namespace, "index": result.index, "outcome": result.outcome}
 
 

@@ -21,20 +21,20 @@ _NAME = re.compile(NAME_PATTERN)
 _Factor = Annotated[str, Meta(max_length=16)]
 
 
-class Factors(Struct, frozen=True, forbid_unknown_fields=True):
+class OvercommitFactors(Struct, frozen=True, forbid_unknown_fields=True):
     """Overcommit factors, such as ``{"cpu": "1.5", "memory": "1.2"}``. None leaves a factor unchanged."""
 
     cpu: _Factor | None = None
     memory: _Factor | None = None
 
 
-class PoolCall(Struct, forbid_unknown_fields=True):
+class SetPoolRequest(Struct, forbid_unknown_fields=True):
     """Request to configure a pool."""
 
-    overcommit: Factors = Factors()
+    overcommit: OvercommitFactors = OvercommitFactors()
 
 
-class Pools:
+class PoolHandlers:
     """Handlers for `/v1/pools`."""
 
     def __init__(self, services: Services) -> None:
@@ -42,22 +42,22 @@ class Pools:
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List the pools that have nodes or settings."""
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        return {"v": 1, "index": state.index, "pools": pools(state.books)}
+        return {"v": 1, "index": state.index, "pools": pools(state.store)}
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Show one pool."""
         name = _name(call)
-        await self._services.fresh(call.query)
+        await self._services.read_barrier(call.query)
         state = self._services.state
-        if name not in pool_names(state.books):
+        if name not in pool_names(state.store):
             raise PoolNotFound(f"there is no pool {name}", hint="see `skerry pool ls`", pool=name)
-        return {"v": 1, "index": state.index, **pool(state.books, name)}
+        return {"v": 1, "index": state.index, **pool(state.store, name)}
 
     async def set(self, call: Call) -> dict[str, Any]:
         """Create a pool or change its factors. Running allocations are not stopped."""
-        factors: Factors = call.body.overcommit
+        factors: OvercommitFactors = call.body.overcommit
         try:
             cpu, memory = (
                 None if text is None else parse_factor(resource, text)
@@ -72,7 +72,7 @@ class Pools:
         return await self._propose(RemovePool(_name(call), self._services.wall_ms()))
 
     async def _propose(self, command: SetPool | RemovePool) -> dict[str, Any]:
-        result = (await self._services.door.propose(command, timeout_s=WRITE_S)).granted()
+        result = (await self._services.proposer.propose(command, timeout_s=WRITE_S)).checked_result()
         return {"v": 1, "pool": command.pool, "index": result.index, "outcome": result.outcome}
 
 

@@ -12,26 +12,26 @@ from msgspec import Meta, Struct
 
 from raft.messages import Snapshot
 from raft.protocols import File
-from scheduler.changelog import Changelog
+from scheduler.changelog import EventBroker
 from scheduler.client_sessions import ClientSessions
 from scheduler.commands import NodeChange, Serial
 from scheduler.errors import JobError, JobNotFound
 from scheduler.explain import quarantine_reason
 from scheduler.members import Members
-from scheduler.output import OutputReader
-from scheduler.proposals import Applied, Door
+from scheduler.output import LogReader
+from scheduler.proposals import Applied, Proposer
 from scheduler.protocols import Trace
-from scheduler.roster import Roster, Row
-from scheduler.state import State
+from scheduler.roster import ClusterHealth, ReplicaStatus
+from scheduler.state import FSM
 from scheduler.state.jobs import JobRecord
 from scheduler.state.submission import can_quarantine
 
 READ_S = 3.0
 WRITE_S = 6.0
-NAMESPACES_NAMED = 3
-PART = 64
+HINT_NAMESPACES_MAX = 3
+CHUNK_ITEMS = 64
 """List items to serialise before yielding to the event loop: about a millisecond of work."""
-ROWS_S = 0.4
+STATUS_TIMEOUT_S = 0.4
 """Timeout for collecting status from the other replicas."""
 
 
@@ -42,7 +42,7 @@ class ReadQuery(Struct, frozen=True):
     """Read this replica's applied state without a quorum check."""
 
 
-class OnceQuery(Struct, frozen=True):
+class IdempotencyQuery(Struct, frozen=True):
     """Query parameters that make a write idempotent: a client session and a serial number within it.
 
     A retry with the same pair returns the original result and has no further effect.
@@ -86,30 +86,30 @@ class Services:
         self,
         *,
         node: str,
-        state: State,
-        door: Door,
-        roster: Roster,
-        output: OutputReader,
+        state: FSM,
+        proposer: Proposer,
+        roster: ClusterHealth,
+        output: LogReader,
         members: Members,
         snapshot: Snapshots,
-        changelog: Changelog,
+        event_broker: EventBroker,
         trace: Trace,
         leader: Leader,
         wall_ms: Callable[[], int],
-        usable: Callable[[], None],
+        check_usable: Callable[[], None],
         clients: ClientSessions,
         quarantine: Callable[[JobError], Awaitable[None]],
         generation: Callable[[], int],
     ) -> None:
         self.node = node
-        self.usable = usable
+        self.check_usable = check_usable
         self.state = state
-        self.door = door
+        self.proposer = proposer
         self.roster = roster
         self.output = output
         self.members = members
         self.snapshot = snapshot
-        self.changelog = changelog
+        self.event_broker = event_broker
         self.trace = trace
         self.leader = leader
         self.wall_ms = wall_ms
@@ -117,19 +117,21 @@ class Services:
         self._quarantine = quarantine
         self.generation = generation
 
-    async def fresh(self, query: ReadQuery) -> None:
+    async def read_barrier(self, query: ReadQuery) -> None:
         """Wait for a read barrier, unless the query allows stale data.
 
         Raises:
             NoQuorum, NotLeader: No leader confirmed the read in time.
         """
         if not query.stale:
-            await self.door.barrier(timeout_s=READ_S)
+            await self.proposer.barrier(timeout_s=READ_S)
 
-    def no_job(self, key: str) -> JobNotFound:
+    def job_not_found(self, key: str) -> JobNotFound:
         """Build the error for a missing job. The hint lists other namespaces that have a job of that name."""
-        others = sorted(job.namespace for job in self.state.books.jobs if job.name == key.partition("/")[2])
-        hint = f"there is one in namespace {', '.join(others[:NAMESPACES_NAMED])}" if others else "see `skerry job ls`"
+        others = sorted(job.namespace for job in self.state.store.jobs if job.name == key.partition("/")[2])
+        hint = (
+            f"there is one in namespace {', '.join(others[:HINT_NAMESPACES_MAX])}" if others else "see `skerry job ls`"
+        )
         return JobNotFound(f"there is no job {key}", hint=hint, job=key)
 
     async def quarantine(self, error: JobError, key: str) -> tuple[JobRecord, str]:
@@ -138,15 +140,15 @@ class Services:
         Raises:
             JobNotFound: job `key` has been garbage collected.
         """
-        failed = self.state.books.jobs.get(error.job)
-        if failed is not None and can_quarantine(self.state.books, failed):
+        failed = self.state.store.jobs.get(error.job)
+        if failed is not None and can_quarantine(self.state.store, failed):
             await self._quarantine(error)
-        job = self.state.books.jobs.get(key)
+        job = self.state.store.jobs.get(key)
         if job is None:
-            raise self.no_job(key)
+            raise self.job_not_found(key)
         return job, quarantine_reason(job) if job.quarantine else str(error)
 
-    async def change(self, query: OnceQuery, command: NodeChange) -> Applied:
+    async def change(self, query: IdempotencyQuery, command: NodeChange) -> Applied:
         """Propose a node change and wait until it is applied. With a session in `query`, it applies at most once.
 
         Raises:
@@ -154,33 +156,33 @@ class Services:
             SkerryError: The proposal failed, or its outcome is unknown.
         """
         if query.session:
-            return await self.clients.ask(query.session, query.serial, command, timeout_s=WRITE_S)
-        applied = await self.door.propose(command, timeout_s=WRITE_S)
-        applied.granted()
+            return await self.clients.apply_once(query.session, query.serial, command, timeout_s=WRITE_S)
+        applied = await self.proposer.propose(command, timeout_s=WRITE_S)
+        applied.checked_result()
         return applied
 
-    async def rows(self, *, digest: bool = False) -> list[Row]:
+    async def replica_statuses(self, *, digest: bool = False) -> list[ReplicaStatus]:
         """Collect the status of every replica, with a short timeout."""
-        return await self.roster.gather(timeout_s=ROWS_S, digest=digest)
+        return await self.roster.gather(timeout_s=STATUS_TIMEOUT_S, digest=digest)
 
 
-def holders(rows: list[Row]) -> dict[str, tuple[str, tuple[int, int]]]:
+def session_holders(rows: list[ReplicaStatus]) -> dict[str, tuple[str, tuple[int, int]]]:
     """Return (replica that holds its session, resource usage) by node."""
     return {node: (row.id, usage) for row in rows for node, usage in row.sessions.items()}
 
 
-async def in_parts(
-    shown: Iterator[dict[str, Any]], wanted: Callable[[dict[str, Any]], bool] = lambda _: True
+async def encode_in_chunks(
+    items: Iterator[dict[str, Any]], matches: Callable[[dict[str, Any]], bool] = lambda _: True
 ) -> msgspec.Raw:
     """Serialise the matching items as a JSON array, yielding to the event loop between chunks."""
     parts = list[bytes]()
-    while part := list(islice(shown, PART)):
-        if kept := list(filter(wanted, part)):
+    while part := list(islice(items, CHUNK_ITEMS)):
+        if kept := list(filter(matches, part)):
             parts.append(msgspec.json.encode(kept)[1:-1])
         await asyncio.sleep(0)
     return msgspec.Raw(b"[" + b",".join(parts) + b"]")
 
 
-def missing(state: State, held: Mapping[str, object]) -> list[str]:
+def disconnected_nodes(state: FSM, sessions: Mapping[str, object]) -> list[str]:
     """Return the registered nodes that have no agent session, sorted."""
-    return [node for node in sorted(state.books.nodes.slot_of) if node not in held]
+    return [node for node in sorted(state.store.nodes.slot_of) if node not in sessions]

@@ -11,18 +11,18 @@ from itertools import islice
 from typing import Any
 
 from cluster.http import Call
-from raft.status import LEARNER, Standing
-from scheduler.api.nodes import join_all
-from scheduler.api.services import Services, holders, in_parts
+from raft.status import LEARNER, ConsistencyStatus
+from scheduler.api.nodes import with_sessions
+from scheduler.api.services import Services, session_holders, encode_in_chunks
 from scheduler.explain import quarantine_reason
 from scheduler.model import DISK_PRESSURE
-from scheduler.roster import UNREACHABLE, Row, Verdict, verdict
-from scheduler.state import State
+from scheduler.roster import UNREACHABLE, ReplicaStatus, QuorumHealth, quorum_health
+from scheduler.state import FSM
 
 NAMES_PER_ALERT_MAX = 5
 
 
-class Status:
+class StatusHandler:
     """Handler for `/v1/status`."""
 
     def __init__(self, services: Services) -> None:
@@ -30,8 +30,8 @@ class Status:
 
     async def show(self, call: Call) -> dict[str, Any]:
         """Report health, replicas and nodes within a second. Nodes come from this replica's applied state."""
-        rows = await self._services.rows(digest=True)
-        found = verdict(rows)
+        rows = await self._services.replica_statuses(digest=True)
+        found = quorum_health(rows)
         affected: dict[str, list[str]] = {}
 
         def checked(node: dict[str, Any]) -> dict[str, Any]:
@@ -39,7 +39,7 @@ class Status:
                 affected.setdefault(problem, []).append(node["id"])
             return node
 
-        nodes = await in_parts(map(checked, join_all(self._services.state.nodes(), holders(rows))))
+        nodes = await encode_in_chunks(map(checked, with_sessions(self._services.state.nodes(), session_holders(rows))))
         alerts = [
             *replica_alerts(rows, found),
             *(alert("node", names, problem) for problem, names in affected.items()),
@@ -85,13 +85,13 @@ def node_problems(node: dict[str, Any]) -> Iterator[str]:
         yield "disk pressure, not accepting new allocations"
 
 
-def replica_alerts(rows: Sequence[Row], quorum: Verdict) -> Iterator[str]:
+def replica_alerts(rows: Sequence[ReplicaStatus], quorum: QuorumHealth) -> Iterator[str]:
     """Yield an alert for each impaired replica, then the alerts that the replicas raised themselves."""
-    voters = {voter for row in rows if row.id == quorum.leader for half in row.halves for voter in half}
+    voters = {voter for row in rows if row.id == quorum.leader for half in row.voter_sets for voter in half}
     for row in rows:
         if row.role == UNREACHABLE:
             yield f"replica {row.id}: unreachable"
-        elif row.standing == Standing.DIVERGED:
+        elif row.consistency == ConsistencyStatus.DIVERGED:
             yield f"replica {row.id}: diverged, restoring its state from a snapshot"
         elif row.role == LEARNER and row.id in voters:
             yield f"replica {row.id}: catching up, cannot vote yet"
@@ -100,8 +100,8 @@ def replica_alerts(rows: Sequence[Row], quorum: Verdict) -> Iterator[str]:
     yield from dict.fromkeys(line for row in rows for line in row.alert.splitlines())
 
 
-def _quarantine_warnings(state: State) -> list[str]:
-    jobs = state.books.jobs
+def _quarantine_warnings(state: FSM) -> list[str]:
+    jobs = state.store.jobs
     named = islice(jobs.quarantined.items(), NAMES_PER_ALERT_MAX)
     warnings = [quarantine_reason(jobs.by_number[number]) for number, _ in named]
     if more := len(jobs.quarantined) - len(warnings):
@@ -109,7 +109,7 @@ def _quarantine_warnings(state: State) -> list[str]:
     return warnings
 
 
-def _row(row: Row) -> dict[str, Any]:
+def _row(row: ReplicaStatus) -> dict[str, Any]:
     return {
         "id": row.id,
         "role": row.role,
@@ -118,7 +118,7 @@ def _row(row: Row) -> dict[str, Any]:
         "commit_index": row.commit_index,
         "applied_index": row.applied_index,
         "digest": row.digest,
-        "state": row.standing,
+        "state": row.consistency,
         "election_timeout_ms": row.election_timeout_ms,
-        "program": row.program,
+        "program": row.version,
     }

@@ -12,33 +12,42 @@ from msgspec.structs import replace
 from cluster.errors import BadRequest
 from cluster.http import Api, Call, HttpLimits, Route
 from cluster.metrics import CONTENT_TYPE, Metrics
-from cluster.network import Answer, ListenLimits
-from cluster.problems import STATUSES, problem_answer, problem_of
-from cluster.security import Authority, Scope
+from cluster.network import Response, ListenLimits
+from cluster.problems import STATUSES, problem_response, problem_of
+from cluster.security import Authorizer, Scope
 from cluster.settings import Config
-from cluster.stream_requests import serving
-from cluster.streams import StreamLimits, Streams
+from cluster.stream_requests import stream_handler
+from cluster.streams import StreamLimits, StreamServer
 from raft.errors import MembershipRefused, NoQuorum, OutcomeUnknown, SkerryError, SnapshotLate, StateDiverged
-from scheduler.api.backup import MEDIA as MEDIA_BACKUP
-from scheduler.api.backup import Backup
-from scheduler.api.clients import AcquireCall, Clients, OpenCall, ReleaseCall
-from scheduler.api.events import Events, EventsQuery
-from scheduler.api.explain import Explain
-from scheduler.api.jobs import Acknowledged, Jobs, JobsQuery, PlanCall, PromoteCall, RollbackCall, StopCall, SubmitCall
-from scheduler.api.logs import Logs, LogsQuery
-from scheduler.api.members import AddCall, MemberRoutes, TransferCall
-from scheduler.api.namespaces import NamespaceCall, Namespaces
-from scheduler.api.nodes import LabelCall, Nodes, TaintCall
-from scheduler.api.pools import PoolCall, Pools
-from scheduler.api.ready import Ready
-from scheduler.api.scheduler import ProfileCall, Scheduler
-from scheduler.api.services import OnceQuery, ReadQuery, Services
-from scheduler.api.status import Status
+from scheduler.api.backup import BACKUP_MEDIA_TYPE as MEDIA_BACKUP
+from scheduler.api.backup import BackupHandler
+from scheduler.api.clients import AcquireRequest, LockHandlers, OpenSessionRequest, ReleaseRequest
+from scheduler.api.events import EventStreamHandler, EventsQuery
+from scheduler.api.explain import ExplainHandler
+from scheduler.api.jobs import (
+    JobWriteResponse,
+    JobHandlers,
+    JobsQuery,
+    DryRunRequest,
+    PromoteRequest,
+    RollbackRequest,
+    StopRequest,
+    SubmitRequest,
+)
+from scheduler.api.logs import LogsHandler, LogsQuery
+from scheduler.api.members import AddMemberRequest, MemberHandlers, TransferRequest
+from scheduler.api.namespaces import SetNamespaceRequest, NamespaceHandlers
+from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest
+from scheduler.api.pools import SetPoolRequest, PoolHandlers
+from scheduler.api.ready import ReadyHandler
+from scheduler.api.scheduler import SetProfileRequest, ProfileHandlers
+from scheduler.api.services import IdempotencyQuery, ReadQuery, Services
+from scheduler.api.status import StatusHandler
 from scheduler.api.statuses import SCHEDULER_STATUSES
-from scheduler.api.trace import MEDIA, TraceFiles, TraceQuery
+from scheduler.api.trace import TRACE_MEDIA_TYPE, TraceHandlers, TraceQuery
 from scheduler.errors import (
     AllocationNotFound,
-    Forgotten,
+    SessionExpired,
     JobFileError,
     JobNotFound,
     NeverFits,
@@ -56,31 +65,33 @@ _WITHOUT_STATE = ("/v1/status", "/v1/members", "/v1/trace", "/metrics", "/health
 _PING = {"v": 1, "ok": True}
 
 
-def problem(error: SkerryError, leader: str | None = None) -> Answer:
+def problem(error: SkerryError, leader: str | None = None) -> Response:
     """Convert an error to an HTTP problem response."""
-    return problem_answer(problem_of(error, leader, STATUSES | SCHEDULER_STATUSES))
+    return problem_response(problem_of(error, leader, STATUSES | SCHEDULER_STATUSES))
 
 
-def routes(services: Services, events: Events, metrics: Metrics, trace: TraceFiles) -> list[Route]:
+def routes(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
     """Return all routes. Those that use the replicated state fail while this replica's state has diverged."""
     table = _table(services, events, metrics, trace)
-    return [route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services.usable) for route in table]
+    return [
+        route if route.path.startswith(_WITHOUT_STATE) else _guarded(route, services.check_usable) for route in table
+    ]
 
 
-def _guarded(route: Route, usable: Callable[[], None]) -> Route:
+def _guarded(route: Route, check_usable: Callable[[], None]) -> Route:
     handler = route.handler
 
     async def guarded(call: Call) -> Any:
-        usable()
+        check_usable()
         return await handler(call)
 
     return replace(route, handler=guarded, errors=(*route.errors, StateDiverged))
 
 
-def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFiles) -> list[Route]:
-    jobs, nodes, members = Jobs(services), Nodes(services), MemberRoutes(services.members)
+def _table(services: Services, events: EventStreamHandler, metrics: Metrics, trace: TraceHandlers) -> list[Route]:
+    jobs, nodes, members = JobHandlers(services), NodeHandlers(services), MemberHandlers(services.members)
     read: dict[str, Any] = {"query": ReadQuery, "returns": dict[str, Any], "errors": _READ}
-    change: dict[str, Any] = {"scope": Scope.SUBMIT, "returns": Acknowledged}
+    change: dict[str, Any] = {"scope": Scope.SUBMIT, "returns": JobWriteResponse}
 
     async def metrics_text(call: Call) -> bytes:
         return metrics.render()
@@ -91,44 +102,44 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
     job = "/v1/jobs/{namespace}/{name}"
     found = {**read, "errors": (*_READ, JobNotFound)}
     return [
-        _get("/v1/status", Status(services).show, "Show cluster health; works without a quorum.", **_plain()),
+        _get("/v1/status", StatusHandler(services).show, "Show cluster health; works without a quorum.", **_plain()),
         Route(
-            method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitCall, schemas=job_schemas,
+            method="POST", path="/v1/jobs", handler=jobs.submit, body=SubmitRequest, schemas=job_schemas,
             summary="Create or replace a job; acknowledged once durable on a majority.",
             errors=(*_WRITE, JobFileError, NeverFits), **change,
         ),
         Route(
-            method="POST", path="/v1/plan", handler=jobs.plan, body=PlanCall, query=ReadQuery, returns=dict[str, Any],
+            method="POST", path="/v1/plan", handler=jobs.plan, body=DryRunRequest, query=ReadQuery, returns=dict[str, Any],
             summary="Dry-run a job submission.", errors=(*_READ, JobFileError),
         ),
         _get("/v1/jobs", jobs.ls, "List jobs.", **{**read, "query": JobsQuery}),
         _get(job, jobs.show, "Show a job and its allocations.", **found),
         Route(
-            method="POST", path=f"{job}/stop", handler=jobs.stop, body=StopCall, summary="Stop a job.",
+            method="POST", path=f"{job}/stop", handler=jobs.stop, body=StopRequest, summary="Stop a job.",
             errors=(*_WRITE, JobNotFound), **change,
         ),
         Route(
-            method="POST", path=f"{job}/promote", handler=jobs.promote, body=PromoteCall,
+            method="POST", path=f"{job}/promote", handler=jobs.promote, body=PromoteRequest,
             summary="Promote a rollout's canaries.", errors=(*_WRITE, JobNotFound), **change,
         ),
         Route(
-            method="POST", path=f"{job}/rollback", handler=jobs.rollback, body=RollbackCall,
+            method="POST", path=f"{job}/rollback", handler=jobs.rollback, body=RollbackRequest,
             summary="Roll a job back to an earlier revision.", errors=(*_WRITE, JobNotFound), **change,
         ),
         _get(f"{job}/history", jobs.history, "List a job's revisions, newest first.", **found),
-        _get("/v1/explain/{namespace}/{name}", Explain(services).show, "Explain a job's placement.", **found),
+        _get("/v1/explain/{namespace}/{name}", ExplainHandler(services).show, "Explain a job's placement.", **found),
         _get(
-            "/v1/logs/{namespace}/{name}", Logs(services).show, "Read a job's or allocation's logs.",
+            "/v1/logs/{namespace}/{name}", LogsHandler(services).show, "Read a job's or allocation's logs.",
             **{**found, "query": LogsQuery, "errors": (*_READ, JobNotFound, AllocationNotFound, NodeUnreachable)},
         ),
         _get("/v1/nodes", nodes.ls, "List nodes.", **read),
         _get("/v1/nodes/{node}", nodes.show, "Show a node.", **{**read, "errors": (NodeNotFound,)}),
         *(
             Route(
-                method="POST", path=f"/v1/nodes/{{node}}/{word}", handler=handler, summary=summary,
-                query=OnceQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, Forgotten),
+                method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary,
+                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, SessionExpired),
             )
-            for word, handler, summary in (
+            for action, handler, summary in (
                 ("cordon", nodes.cordon, "Mark a node unschedulable."),
                 ("drain", nodes.drain, "Move allocations off a node, within their disruption budgets."),
                 ("uncordon", nodes.uncordon, "Make a node schedulable again."),
@@ -137,23 +148,23 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
         ),
         *(
             Route(
-                method="POST", path=f"/v1/nodes/{{node}}/{word}", handler=handler, summary=summary, body=body,
-                query=OnceQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, Forgotten),
+                method="POST", path=f"/v1/nodes/{{node}}/{action}", handler=handler, summary=summary, body=body,
+                query=IdempotencyQuery, scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, NodeNotFound, SessionExpired),
             )
-            for word, handler, body, summary in (
-                ("labels", nodes.label, LabelCall, "Set or remove a node's labels."),
-                ("taints", nodes.taint, TaintCall, "Add or remove a node's taints."),
+            for action, handler, body, summary in (
+                ("labels", nodes.label, LabelRequest, "Set or remove a node's labels."),
+                ("taints", nodes.taint, TaintRequest, "Add or remove a node's taints."),
             )
         ),
-        *_namespace_routes(Namespaces(services), read),
-        *_pool_routes(Pools(services), read),
-        _get("/v1/scheduler", Scheduler(services).show, "Show the scheduler profiles.", **read),
+        *_namespace_routes(NamespaceHandlers(services), read),
+        *_pool_routes(PoolHandlers(services), read),
+        _get("/v1/scheduler", ProfileHandlers(services).show, "Show the scheduler profiles.", **read),
         Route(
-            method="POST", path="/v1/scheduler", handler=Scheduler(services).choose, body=ProfileCall,
+            method="POST", path="/v1/scheduler", handler=ProfileHandlers(services).choose, body=SetProfileRequest,
             summary="Set the scheduler profile of the cluster or a namespace.",
             scope=Scope.OPERATE, returns=dict[str, Any], errors=_WRITE,
         ),
-        *_client_routes(Clients(services), read),
+        *_client_routes(LockHandlers(services), read),
         _get("/v1/members", members.ls, "List the replicas; works without a quorum.", **_plain()),
         *(
             Route(
@@ -161,14 +172,14 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
                 scope=Scope.OPERATE, returns=dict[str, Any], errors=(*_WRITE, MembershipRefused),
             )
             for path, handler, body, summary in (
-                ("/v1/members", members.add, AddCall, "Add a replica; it votes once it has caught up."),
-                ("/v1/members/transfer", members.transfer, TransferCall, "Transfer leadership."),
+                ("/v1/members", members.add, AddMemberRequest, "Add a replica; it votes once it has caught up."),
+                ("/v1/members/transfer", members.transfer, TransferRequest, "Transfer leadership."),
                 ("/v1/members/{member}/remove", members.remove, None, "Remove a replica."),
                 ("/v1/members/{member}/promote", members.promote, None, "Promote a learner to voter."),
             )
         ),
         _get(
-            "/v1/backup", Backup(services).stream, "Download a backup for `skerry restore`.",
+            "/v1/backup", BackupHandler(services).stream, "Download a backup for `skerry restore`.",
             media=MEDIA_BACKUP, stream=True, scope=Scope.OPERATE, errors=(*_READ, SnapshotLate),
         ),
         _get(
@@ -178,18 +189,18 @@ def _table(services: Services, events: Events, metrics: Metrics, trace: TraceFil
         _get("/v1/trace", trace.ls, "List the trace files on this replica.", **_plain()),
         _get(
             "/v1/trace/{file}", trace.stream, "Download a trace file from ?offset= to its last complete line.",
-            query=TraceQuery, media=MEDIA, stream=True, errors=(TraceNotFound,),
+            query=TraceQuery, media=TRACE_MEDIA_TYPE, stream=True, errors=(TraceNotFound,),
         ),
         _get("/metrics", metrics_text, "Prometheus metrics.", media=CONTENT_TYPE),
         _get("/healthz", healthz, "Liveness check.", returns=dict[str, Any], scope=Scope.PUBLIC),
         _get(
-            "/readyz", Ready(services).show, "Readiness check: the replica knows a leader and is caught up.",
+            "/readyz", ReadyHandler(services).show, "Readiness check: the replica knows a leader and is caught up.",
             errors=(NotReady,), **_plain(),
         ),
     ]  # fmt: skip
 
 
-def _namespace_routes(namespaces: Namespaces, read: dict[str, Any]) -> list[Route]:
+def _namespace_routes(namespaces: NamespaceHandlers, read: dict[str, Any]) -> list[Route]:
     """Return the routes for namespace quotas and weights."""
     path = "/v1/namespaces/{namespace}"
     change: dict[str, Any] = {
@@ -198,12 +209,12 @@ def _namespace_routes(namespaces: Namespaces, read: dict[str, Any]) -> list[Rout
     return [
         _get("/v1/namespaces", namespaces.ls, "List namespaces with their quotas and usage.", **read),
         _get(path, namespaces.show, "Show a namespace.", **read),
-        Route(path=path, handler=namespaces.set, body=NamespaceCall, summary="Set quotas and weight.", **change),
+        Route(path=path, handler=namespaces.set, body=SetNamespaceRequest, summary="Set quotas and weight.", **change),
         Route(path=f"{path}/remove", handler=namespaces.remove, summary="Remove quotas and weight.", **change),
     ]
 
 
-def _pool_routes(pools: Pools, read: dict[str, Any]) -> list[Route]:
+def _pool_routes(pools: PoolHandlers, read: dict[str, Any]) -> list[Route]:
     """Return the routes for node pools."""
     path = "/v1/pools/{pool}"
     change: dict[str, Any] = {
@@ -212,28 +223,28 @@ def _pool_routes(pools: Pools, read: dict[str, Any]) -> list[Route]:
     return [
         _get("/v1/pools", pools.ls, "List node pools with their capacity and allocated resources.", **read),
         _get(path, pools.show, "Show a pool.", **{**read, "errors": (PoolNotFound,)}),
-        Route(path=path, handler=pools.set, body=PoolCall, summary="Create or configure a pool.", **change),
+        Route(path=path, handler=pools.set, body=SetPoolRequest, summary="Create or configure a pool.", **change),
         Route(path=f"{path}/remove", handler=pools.remove, summary="Remove a pool's settings.", **change),
     ]
 
 
-def _client_routes(clients: Clients, read: dict[str, Any]) -> list[Route]:
+def _client_routes(clients: LockHandlers, read: dict[str, Any]) -> list[Route]:
     """Return the routes for client sessions and locks."""
     change: dict[str, Any] = {
-        "method": "POST", "scope": Scope.SUBMIT, "returns": dict[str, Any], "errors": (*_WRITE, Forgotten),
+        "method": "POST", "scope": Scope.SUBMIT, "returns": dict[str, Any], "errors": (*_WRITE, SessionExpired),
     }  # fmt: skip
     session, lock = "/v1/sessions/{session}", "/v1/locks/{lock}"
     return [
-        Route(path="/v1/sessions", handler=clients.open, body=OpenCall, summary="Open a client session.", **change),
+        Route(path="/v1/sessions", handler=clients.open, body=OpenSessionRequest, summary="Open a client session.", **change),
         Route(path=f"{session}/renew", handler=clients.renew, summary="Renew a client session.", **change),
         Route(path=f"{session}/close", handler=clients.close, summary="Close a session, freeing its locks.", **change),
         _get("/v1/locks", clients.ls, "List held locks.", **read),
         _get(lock, clients.show, "Show a lock's holder and queue.", **read),
         Route(
-            path=f"{lock}/acquire", handler=clients.acquire, body=AcquireCall,
+            path=f"{lock}/acquire", handler=clients.acquire, body=AcquireRequest,
             summary="Acquire a lock for a session, or queue for it.", **change,
         ),
-        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseCall, summary="Release a lock.", **change),
+        Route(path=f"{lock}/release", handler=clients.release, body=ReleaseRequest, summary="Release a lock.", **change),
     ]  # fmt: skip
 
 
@@ -246,7 +257,7 @@ def _get(path: str, handler: Any, summary: str, **more: Any) -> Route:
 
 
 def make_api(
-    config: Config, services: Services, events: Events, metrics: Metrics, leader: Callable[[], str | None]
+    config: Config, services: Services, events: EventStreamHandler, metrics: Metrics, leader: Callable[[], str | None]
 ) -> Api:
     """Build the HTTP API that is served on the API port."""
     http = config.http
@@ -256,10 +267,10 @@ def make_api(
         seconds(method, path, status).observe(took_s)
 
     return Api(
-        routes(services, events, metrics, TraceFiles(Path(config.trace.dir) if config.trace.dir else None)),
+        routes(services, events, metrics, TraceHandlers(Path(config.trace.dir) if config.trace.dir else None)),
         title="Skerry",
         version="1",
-        authority=Authority({config.security.api_token: Scope.OPERATE}),
+        authority=Authorizer({config.security.api_token: Scope.OPERATE}),
         leader=leader,
         statuses=SCHEDULER_STATUSES,
         limits=HttpLimits(
@@ -271,11 +282,11 @@ def make_api(
     )
 
 
-def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> Streams:
+def make_streams(config: Config, api: Api, leader: Callable[[], str | None]) -> StreamServer:
     """Build the server that offers the same routes over client streams on the API port."""
-    return Streams(
+    return StreamServer(
         node=config.replica.id,
-        serve=serving(api),
+        serve=stream_handler(api),
         authority=api.authority,
         leader=leader,
         limits=StreamLimits(body_bytes_max=config.http.body_bytes_max),

@@ -23,10 +23,10 @@ FILES_MAX = 10_000
 STREAMS_MAX = 8
 CHUNK_BYTES = 256 << 10
 LINE_BYTES_MAX = 1 << 20
-WRITE_S = 10.0
+SEND_TIMEOUT_S = 10.0
 """Timeout for a client that stops reading."""
 FILE_NAME = re.compile(r"[a-z][a-z0-9-]{0,63}-[0-9a-z]{1,32}(\.[0-9]{1,6})?\.jsonl")
-MEDIA = "application/x-ndjson"
+TRACE_MEDIA_TYPE = "application/x-ndjson"
 
 
 class TraceQuery(Struct, frozen=True):
@@ -36,12 +36,12 @@ class TraceQuery(Struct, frozen=True):
     """Number of bytes that the client already has."""
 
 
-class TraceFiles:
+class TraceHandlers:
     """Handlers for `/v1/trace`. `directory` is None if this replica writes no trace."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
-        self._open = 0
+        self._open_streams = 0
 
     async def ls(self, call: Call) -> dict[str, Any]:
         """List the trace files with their sizes."""
@@ -50,9 +50,9 @@ class TraceFiles:
     async def stream(self, call: Call) -> None:
         """Stream one file from ``?offset=`` to its last complete line."""
         name, query = call.path["file"], call.query
-        if self._open >= STREAMS_MAX:
+        if self._open_streams >= STREAMS_MAX:
             raise Overloaded(f"{STREAMS_MAX} trace files are already being read", hint="retry, or try another replica")
-        self._open += 1
+        self._open_streams += 1
         try:
             descriptor = await asyncio.to_thread(self._open_file, name)
             try:
@@ -60,22 +60,22 @@ class TraceFiles:
             finally:
                 os.close(descriptor)
         finally:
-            self._open -= 1
+            self._open_streams -= 1
 
     async def _send(self, request: Request, descriptor: int, offset: int) -> None:
-        end = await asyncio.to_thread(whole_lines_end, descriptor)
+        end = await asyncio.to_thread(complete_lines_end, descriptor)
         try:
             stream = await request.begin(
-                media=MEDIA, headers={"Cache-Control": "no-store"}, length=max(0, end - offset)
+                media=TRACE_MEDIA_TYPE, headers={"Cache-Control": "no-store"}, length=max(0, end - offset)
             )
             while offset < end:
                 data = await asyncio.to_thread(os.pread, descriptor, min(CHUNK_BYTES, end - offset), offset)
                 if not data:
                     raise ConnectionError("the file was truncated while being read")
-                async with asyncio.timeout(WRITE_S):
+                async with asyncio.timeout(SEND_TIMEOUT_S):
                     await stream.write(data)
                 offset += len(data)
-            await asyncio.wait_for(stream.end(), WRITE_S)
+            await asyncio.wait_for(stream.end(), SEND_TIMEOUT_S)
         except (ConnectionError, TimeoutError):
             request.abort()  # the client sees a truncated response
 
@@ -92,14 +92,14 @@ class TraceFiles:
 
     def _open_file(self, name: str) -> int:
         if self._directory is None or not FILE_NAME.fullmatch(name):
-            raise _unknown(name)
+            raise _not_found(name)
         try:
             return os.open(self._directory / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError:
-            raise _unknown(name) from None
+            raise _not_found(name) from None
 
 
-def whole_lines_end(descriptor: int) -> int:
+def complete_lines_end(descriptor: int) -> int:
     """Return the offset after the file's last complete line, or 0 if its last MiB has no newline."""
     size = os.fstat(descriptor).st_size
     position = size
@@ -112,5 +112,5 @@ def whole_lines_end(descriptor: int) -> int:
     return 0
 
 
-def _unknown(name: str) -> TraceNotFound:
+def _not_found(name: str) -> TraceNotFound:
     return TraceNotFound(f"there is no trace file {name[:80]!r} here", hint="GET /v1/trace lists them")

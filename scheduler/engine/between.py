@@ -11,14 +11,14 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine import affinity, marks, neighbours, normal, spread
-from scheduler.engine.groups import NO_NEIGHBOURS, Crowd, Sieve
-from scheduler.engine.neighbours import Neighbourhood
-from scheduler.engine.selectors import Flags, Int64s, Topology
+from scheduler.engine.groups import NO_POD_AFFINITY, WorkloadIndex, DomainFilter
+from scheduler.engine.neighbours import AffinityContext
+from scheduler.engine.selectors import Mask, Int64s, Topology
 from scheduler.engine.world import PlacementRequest
-from scheduler.model import NAMESPACE_NAME, Rules, Taint
+from scheduler.model import NAMESPACE_NAME, PlacementRules, Taint
 
 
-class Ground(Struct, frozen=True):
+class NodeMetadata(Struct, frozen=True):
     """Node names, labels and taints: the part of a `ClusterView` that constraints need."""
 
     names: Sequence[str]
@@ -29,68 +29,80 @@ class Ground(Struct, frozen=True):
         return len(self.names)
 
 
-def crosses(rules: Rules) -> bool:
+def has_workload_rules(rules: PlacementRules) -> bool:
     """Return whether the rules depend on other workloads, so that any placement may change their outcome."""
-    return bool(rules.spread) or rules.neighbours != NO_NEIGHBOURS
+    return bool(rules.spread) or rules.pod_affinity != NO_POD_AFFINITY
 
 
-def leans(rules: Rules) -> bool:
+def has_workload_preferences(rules: PlacementRules) -> bool:
     """Return whether other workloads affect the scores of nodes, beyond filtering them."""
-    return bool(rules.neighbours.rather_near or rules.neighbours.rather_apart or spread.soft(rules.spread))
+    return bool(rules.pod_affinity.preferred or rules.pod_affinity.preferred_anti or spread.soft(rules.spread))
 
 
-def prefers(rules: Rules) -> bool:
+def needs_all_nodes(rules: PlacementRules) -> bool:
     """Return whether the rules have node preferences or depend on other workloads."""
-    return crosses(rules) or bool(rules.node_preferences)
+    return has_workload_rules(rules) or bool(rules.node_preferences)
 
 
-def wanted(ground: Ground, request: PlacementRequest) -> Flags:
+def node_affinity_mask(nodes_meta: NodeMetadata, request: PlacementRequest) -> Mask:
     """Return the nodes that match the request's required node affinity."""
-    return affinity.required(request.rules.node_terms, ground.names, ground.topology.labels)
+    return affinity.required_node_affinity(request.rules.node_terms, nodes_meta.names, nodes_meta.topology.labels)
 
 
-def evenly(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
+def spread_filters(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[DomainFilter]:
     """Return the filters of the request's hard topology spread constraints."""
-    new = request.newcomer
-    return spread.limits(request.rules.spread, new.namespace, new.labels, crowd, _nodes(ground, request))
+    new = request.incoming
+    return spread.spread_filters(
+        request.rules.spread, new.namespace, new.labels, workloads, _spread_nodes(nodes_meta, request)
+    )
 
 
-def near(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
+def affinity_filters(
+    nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex
+) -> list[DomainFilter]:
     """Return the filters of the request's required pod affinity."""
-    return neighbours.near(request.newcomer, _around(ground, crowd))
+    return neighbours.affinity_filters(request.incoming, _affinity_context(nodes_meta, workloads))
 
 
-def gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
+def colocation_domains(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[Int64s]:
     """Return the topologies in which the first replica picks the domain for all others."""
-    return neighbours.gathers(request.newcomer, _around(ground, crowd))
+    return neighbours.colocation_domains(request.incoming, _affinity_context(nodes_meta, workloads))
 
 
-def rather_gathers(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
+def preferred_colocation_domains(
+    nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex
+) -> list[Int64s]:
     """Return the topologies in which the replicas prefer to share a domain, smallest domains first."""
-    return neighbours.rather_gathers(request.newcomer, _around(ground, crowd))
+    return neighbours.preferred_colocation_domains(request.incoming, _affinity_context(nodes_meta, workloads))
 
 
-def scatters(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Int64s]:
+def exclusive_domains(nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex) -> list[Int64s]:
     """Return the topologies in which each domain takes at most one replica."""
-    return neighbours.scatters(request.newcomer, _around(ground, crowd))
+    return neighbours.exclusive_domains(request.incoming, _affinity_context(nodes_meta, workloads))
 
 
-def apart(ground: Ground, request: PlacementRequest, crowd: Crowd) -> list[Sieve]:
+def anti_affinity_filters(
+    nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex
+) -> list[DomainFilter]:
     """Return the filters of required pod anti-affinity, in both directions."""
-    around = _around(ground, crowd)
-    return neighbours.apart(request.newcomer, around) + neighbours.unopposed(request.newcomer, around)
+    context = _affinity_context(nodes_meta, workloads)
+    return neighbours.anti_affinity_filters(request.incoming, context) + neighbours.existing_anti_affinity_filters(
+        request.incoming, context
+    )
 
 
-def of_nodes(ground: Ground, request: PlacementRequest, unit: int) -> dict[str, Int64s]:
+def node_preference_scores(nodes_meta: NodeMetadata, request: PlacementRequest, unit: int) -> dict[str, Int64s]:
     """Score preferred node affinity from 0 to `unit`. The result is empty if the request has none."""
     preferred = request.rules.node_preferences
     if not preferred:
         return {}
-    raw = affinity.preferred(preferred, ground.names, ground.topology.labels)
+    raw = affinity.preferred_node_affinity(preferred, nodes_meta.names, nodes_meta.topology.labels)
     return {"node-preference": raw * unit // sum(each.weight for each in preferred)}
 
 
-def of_workloads(ground: Ground, request: PlacementRequest, crowd: Crowd, fits: Flags, unit: int) -> dict[str, Int64s]:
+def workload_preference_scores(
+    nodes_meta: NodeMetadata, request: PlacementRequest, workloads: WorkloadIndex, fits: Mask, unit: int
+) -> dict[str, Int64s]:
     """Score preferred pod affinity and soft topology spread. The result has only the parts that the request uses.
 
     The preferences of existing workloads count only if the request has pod preferences of its own.
@@ -104,39 +116,41 @@ def of_workloads(ground: Ground, request: PlacementRequest, crowd: Crowd, fits: 
     """
     rules = request.rules
     found = {}
-    if rules.neighbours.rather_near or rules.neighbours.rather_apart:
-        raw = neighbours.liking(request.newcomer, _around(ground, crowd))
-        found["neighbour-preference"] = _among(raw, fits, unit)
+    if rules.pod_affinity.preferred or rules.pod_affinity.preferred_anti:
+        raw = neighbours.preference_score(request.incoming, _affinity_context(nodes_meta, workloads))
+        found["neighbour-preference"] = _normalize_feasible(raw, fits, unit)
     if spread.soft(rules.spread):
-        nodes, namespace = _nodes(ground, request), request.newcomer.namespace
-        raw, counted = spread.crowding(rules.spread, namespace, crowd, nodes, fits)
-        found["even-spread"] = normal.by_absence(raw, counted, unit)
+        nodes, namespace = _spread_nodes(nodes_meta, request), request.incoming.namespace
+        raw, counted = spread.spread_score(rules.spread, namespace, workloads, nodes, fits)
+        found["even-spread"] = normal.normalize_reversed(raw, counted, unit)
     return found
 
 
-def _among(raw: Int64s, fits: Flags, unit: int) -> Int64s:
+def _normalize_feasible(raw: Int64s, fits: Mask, unit: int) -> Int64s:
     scaled = np.zeros(len(raw), dtype=np.int64)
-    scaled[fits] = normal.by_range(raw[fits], unit)
+    scaled[fits] = normal.normalize(raw[fits], unit)
     return scaled
 
 
-def _nodes(ground: Ground, request: PlacementRequest) -> spread.Nodes:
-    labels, count = ground.topology.labels, len(ground)
-    return spread.Nodes(
-        ground.topology,
+def _spread_nodes(nodes_meta: NodeMetadata, request: PlacementRequest) -> spread.SpreadNodes:
+    labels, count = nodes_meta.topology.labels, len(nodes_meta)
+    return spread.SpreadNodes(
+        nodes_meta.topology,
         lambda: (
-            wanted(ground, request)
-            & ground.topology.once(("pool", request.pool), lambda: marks.in_pool(request.pool, labels, count))
-            & marks.selected(request.selector, labels, count)
+            node_affinity_mask(nodes_meta, request)
+            & nodes_meta.topology.cached_mask(
+                ("pool", request.pool), lambda: marks.in_pool(request.pool, labels, count)
+            )
+            & marks.selector_mask(request.selector, labels, count)
         ),
-        lambda: marks.admitted(request.tolerations, ground.taints, count),
+        lambda: marks.tolerated_mask(request.tolerations, nodes_meta.taints, count),
     )
 
 
-def namespaces(name: str) -> Mapping[str, str]:
+def namespace_labels(name: str) -> Mapping[str, str]:
     """Return the labels of a namespace. Every name is a valid namespace."""
     return {NAMESPACE_NAME: name}
 
 
-def _around(ground: Ground, crowd: Crowd) -> Neighbourhood:
-    return Neighbourhood(ground.topology, crowd, namespaces)
+def _affinity_context(nodes_meta: NodeMetadata, workloads: WorkloadIndex) -> AffinityContext:
+    return AffinityContext(nodes_meta.topology, workloads, namespace_labels)

@@ -6,9 +6,9 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine import between, filters, profiles, scores, ties
-from scheduler.engine.groups import Crowd
-from scheduler.engine.selectors import Flags, Int64s
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.groups import WorkloadIndex
+from scheduler.engine.selectors import Mask, Int64s
+from scheduler.engine.world import PlacementRequest, ClusterView
 
 
 class Decision(Struct, frozen=True):
@@ -19,25 +19,27 @@ class Decision(Struct, frozen=True):
     score: int
 
 
-NOWHERE: Final = Decision(None, None, -1)
+NO_NODE: Final = Decision(None, None, -1)
 
 
-def place(world: World, request: PlacementRequest) -> Decision:
+def place(view: ClusterView, request: PlacementRequest) -> Decision:
     """Choose the best node for one request, without any cache."""
-    fits = filters.verdicts(world, request, world.used) == filters.FITS
+    fits = filters.verdicts(view, request, view.used) == filters.FITS
     if not fits.any():
-        return NOWHERE
-    preferred = preferences(world, request, fits)
-    total = profiles.totals(world, request, world.used, preferred)
-    slot = ties.first_best(np.where(fits, total, scores.NO_FIT), ties.start_of(request.allocation, len(world)))
-    divisor = profiles.profile_of(world, request).divisor(len(preferred))
-    return Decision(slot, world.names[slot], int(total[slot]) // divisor)
+        return NO_NODE
+    preferred = preference_scores(view, request, fits)
+    total = profiles.totals(view, request, view.used, preferred)
+    slot = ties.first_best(np.where(fits, total, scores.NO_FIT), ties.tie_break_start(request.allocation, len(view)))
+    divisor = profiles.profile_of(view, request).divisor(len(preferred))
+    return Decision(slot, view.names[slot], int(total[slot]) // divisor)
 
 
-def preferences(world: World, request: PlacementRequest, fits: Flags) -> dict[str, Int64s]:
+def preference_scores(view: ClusterView, request: PlacementRequest, fits: Mask) -> dict[str, Int64s]:
     """Return the score parts for the request's own preferences. Most requests have none."""
-    nodes = filters.ground(world)
-    found = between.of_nodes(nodes, request, scores.UNIT) | profiles.packing(world, request)
-    if between.crosses(request.rules):
-        found |= between.of_workloads(nodes, request, world.crowd or Crowd(), fits, scores.UNIT)
+    nodes = filters.node_metadata(view)
+    found = between.node_preference_scores(nodes, request, scores.UNIT) | profiles.gpu_packing(view, request)
+    if between.has_workload_rules(request.rules):
+        found |= between.workload_preference_scores(
+            nodes, request, view.workloads or WorkloadIndex(), fits, scores.UNIT
+        )
     return found

@@ -10,45 +10,45 @@ from msgspec.structs import replace
 from scheduler import evaluations
 from scheduler.commands import Placement
 from scheduler.engine import filters, gathering
-from scheduler.engine.aside import CAUSES, LONG_QUEUE_JOBS, Cause
-from scheduler.engine.flights import Flight, Key
-from scheduler.engine.groups import Sieve
-from scheduler.engine.ledger import Booking
-from scheduler.engine.making_room import Made, lacks_room, make_room
-from scheduler.engine.order import Accounts, turns
-from scheduler.engine.profiles import BUILT_IN, name_of
-from scheduler.engine.second_look import SecondLook
-from scheduler.engine.table import Table
-from scheduler.engine.turn import Turn
+from scheduler.engine.aside import CAUSES, LONG_QUEUE_JOBS, BlockCause
+from scheduler.engine.flights import InFlightPlacement, AttemptKey
+from scheduler.engine.groups import DomainFilter
+from scheduler.engine.ledger import Assumption
+from scheduler.engine.making_room import Preemption, lacks_capacity, find_preemption
+from scheduler.engine.order import NamespaceShares, namespace_turns
+from scheduler.engine.profiles import BUILT_IN, profile_name
+from scheduler.engine.second_look import Repacker
+from scheduler.engine.table import ScoreTable
+from scheduler.engine.turn import NodePicker
 from scheduler.engine.world import PlacementRequest
 from scheduler.state.views import request_for
 
 if TYPE_CHECKING:
-    from scheduler.engine.drafts import Drafter
-    from scheduler.state.budgets import Held
+    from scheduler.engine.drafts import Planner
+    from scheduler.state.budgets import ProtectedAttempts
     from scheduler.state.jobs import JobRecord
     from scheduler.state.reservations import Reservation
 
-_EVICTION = 16
+_PREEMPTION_COST = 16
 """The cost of a preemption search, in placement decisions."""
-_LOOKED_OVER: Final = 64
+_BLOCKED_PER_CYCLE_MAX: Final = 64
 """Jobs that may be blocked in one cycle: finding that a job's class is blocked takes time too."""
-_CROWDED: Final = 64
+_SMALL_CLUSTER_NODES: Final = 64
 """Placements name fallback nodes on clusters up to this size, where planners often collide."""
 Victims = tuple[tuple[str, int], ...]
 
 
-class Stuck(Struct, frozen=True):
+class Unschedulable(Struct, frozen=True):
     """An unschedulable job in a short queue."""
 
     version: int
-    plain: bool
+    capacity_only: bool
     """Whether only freed capacity or a relaxed disruption budget could help it."""
-    mark: tuple[int, int]
+    stamp: tuple[int, int]
     """Changes when a retry is worthwhile."""
 
 
-class Drafting:
+class SchedulingCycle:
     """One scheduling cycle: jobs take turns, and each placement is assumed before the next is made.
 
     Attributes:
@@ -56,413 +56,435 @@ class Drafting:
     """
 
     def __init__(
-        self, drafter: Drafter, table: Table, skip: Collection[Key], limit: int, going: dict[int, None],
-        awaited: list[Booking],
+        self, planner: Planner, table: ScoreTable, skip: Collection[AttemptKey], limit: int, stopping: dict[int, None],
+        withheld: list[Assumption],
     ) -> None:  # fmt: skip
         self.table = table
-        self.left = limit
-        self.made: list[Placement] = []
+        self.budget = limit
+        self.placements: list[Placement] = []
         self.blocked: dict[str, None] = {}
-        self._drafter = drafter
-        self._state = drafter.state
+        self._planner = planner
+        self._state = planner.state
         self._skip = skip
-        self._going = going
-        self._awaited = awaited
+        self._stopping = stopping
+        self._withheld = withheld
         """Assumptions for capacity that is only nominated or reserved."""
-        self._accounts = Accounts(drafter.state.books, drafter.flights, drafter.whole)
-        self._second_look = SecondLook(table)
-        self._held: list[Booking] = []
-        self._gang_holds: dict[str, dict[Key, Flight]] = {}
+        self._shares = NamespaceShares(planner.state.store, planner.tracker, planner.total_capacity)
+        self._repacker = Repacker(table)
+        self._reserved: list[Assumption] = []
+        self._gang_holds: dict[str, dict[AttemptKey, InFlightPlacement]] = {}
         """By job, the capacity that is held for gang members between two attempts."""
-        self._regime: Hashable = None
+        self._ownership: Hashable = None
         """Identifies the current assignment of jobs to planners. None unless the queue is long."""
-        self._made_way = 0
+        self._blocked_count = 0
 
-    def is_long(self, regime: Hashable) -> None:
+    def enter_long_queue_mode(self, ownership: Hashable) -> None:
         """Block unschedulable jobs in this cycle, and requeue those that a cluster change may have helped."""
-        self._regime = regime
-        jobs, aside = self._state.books.jobs, self._drafter.aside
+        self._ownership = ownership
+        jobs, blocked_evals = self._state.store.jobs, self._planner.blocked_evals
         for cause in CAUSES:
-            jobs.line_up(aside.call_back(cause, self._news(cause), LONG_QUEUE_JOBS - len(jobs.lines)))
+            jobs.requeue(blocked_evals.unblock(cause, self._blocked_stamp(cause), LONG_QUEUE_JOBS - len(jobs.queue)))
 
-    def has_news(self) -> bool:
+    def has_unblockable_jobs(self) -> bool:
         """Return whether a blocked job may fit by now."""
-        return any(self._drafter.aside.is_outdated(cause, self._news(cause)) for cause in CAUSES)
+        return any(self._planner.blocked_evals.is_outdated(cause, self._blocked_stamp(cause)) for cause in CAUSES)
 
-    def _news(self, cause: Cause) -> Hashable:
+    def _blocked_stamp(self, cause: BlockCause) -> Hashable:
         """Return a stamp that changes whenever jobs blocked for `cause` may have become schedulable."""
         if cause == "foreign":
-            return self._regime
-        ledger, drafter, eased = self.table.ledger, self._drafter, self._state.books.jobs.eased
+            return self._ownership
+        cache, planner, eased = self.table.cache, self._planner, self._state.store.jobs.unblock_events
         # A failed attempt must change none of these, or each cycle would trigger another.
-        news = (ledger.gains,) if cause == "full" else (ledger.heard, drafter.flights.moves)
-        return drafter.era, eased, news
+        counters = (cache.gains,) if cause == "full" else (cache.state_version, planner.tracker.changes)
+        return planner.generation, eased, counters
 
-    def _make_way(self, job: JobRecord, cause: Cause) -> None:
+    def _block(self, job: JobRecord, cause: BlockCause) -> None:
         """Move a job from the queue to `BlockedEvals`, if the queue is long."""
-        if self._regime is not None:
-            self._drafter.aside.put(job, cause, self._kind(job, cause), self._news(cause))
-            self._state.books.jobs.lines.leave(job.id)
-            self._made_way += 1
-            if self._made_way >= _LOOKED_OVER:
-                self.left = 0
+        if self._ownership is not None:
+            self._planner.blocked_evals.block(
+                job, cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
+            )
+            self._state.store.jobs.queue.remove(job.id)
+            self._blocked_count += 1
+            if self._blocked_count >= _BLOCKED_PER_CYCLE_MAX:
+                self.budget = 0
 
-    def _kind(self, job: JobRecord, cause: Cause) -> Hashable:
+    def _equivalence_class(self, job: JobRecord, cause: BlockCause) -> Hashable:
         """Return a key that is equal for jobs that fit on the same nodes.
 
         A job is a class of its own if affinity rules, plugins (which see its labels) or recent failures apply.
         """
-        spec, world = job.spec, self.table.world
-        has_plugin = name_of(world.chosen, spec.profile, job.namespace) not in BUILT_IN
+        spec, view = job.spec, self.table.view
+        has_plugin = profile_name(view.profile_names, spec.profile, job.namespace) not in BUILT_IN
         if (
             spec.gang
             or cause == "foreign"
-            or world.crowd is not None
+            or view.workloads is not None
             or has_plugin
-            or self._state.books.failures.of(job)
+            or self._state.store.failures.of(job)
         ):
             return job.id, job.version
-        return job.namespace, spec.priority, spec.preemption, spec.profile, job.wants
+        return job.namespace, spec.priority, spec.preemption, spec.profile, job.feasibility_key
 
-    def keep(self, nominated: Sequence[Placement], takes: Callable[[str], bool] | None) -> None:
+    def place_nominated(self, nominated: Sequence[Placement], is_local: Callable[[str], bool] | None) -> None:
         """Place nominated allocations whose victims have exited. A gang is placed as a whole."""
         gangs: dict[int, list[Placement]] = {}
         for placement in nominated:
-            job, ordinal = self._state.books.locate(placement.allocation)
-            if job is None or (takes is not None and not takes(job.id)):
+            job, ordinal = self._state.store.locate(placement.allocation)
+            if job is None or (is_local is not None and not is_local(job.id)):
                 continue
-            if ordinal not in job.waiting:  # it is being migrated and has not exited yet
+            if ordinal not in job.pending:  # it is being migrated and has not exited yet
                 continue
             key = placement.allocation, placement.attempt
             if key in self._skip:
                 continue
-            nominations = self._state.books.nominations.of(job.number) if job.spec.gang else ()
+            nominations = self._state.store.nominations.of(job.number) if job.spec.gang else ()
             if any(each.held and each.ordinal == ordinal for each in nominations):
-                if (flight := self._drafter.flights.get(key)) is not None:
-                    self._gang_holds.setdefault(job.id, {})[key] = flight
+                if (entry := self._planner.tracker.get(key)) is not None:
+                    self._gang_holds.setdefault(job.id, {})[key] = entry
                 continue
             if job.spec.gang:
                 gangs.setdefault(job.number, []).append(placement)
-            elif self._is_free(job, placement) and self._accounts.keep(job, 1):
-                self.made.append(placement)
+            elif self._victims_have_exited(job, placement) and self._shares.charge_nominated(job, 1):
+                self.placements.append(placement)
         for number, members in gangs.items():
-            job = self._state.books.jobs.by_number[number]
-            if self._state.books.has_stopping_member(job):
+            job = self._state.store.jobs.by_number[number]
+            if self._state.store.has_stopping_member(job):
                 continue
             # If a higher priority took one member's node, propose the rest: apply rejects them and drops their
             # nominations.
-            partial = len(members) < len(job.waiting)
+            partial = len(members) < len(job.pending)
             if partial or (
-                all(self._is_free(job, each) for each in members) and self._accounts.keep(job, len(members))
+                all(self._victims_have_exited(job, each) for each in members)
+                and self._shares.charge_nominated(job, len(members))
             ):
-                self.made += members
-        self.left -= len(self.made)
+                self.placements += members
+        self.budget -= len(self.placements)
 
-    def _is_free(self, job: JobRecord, placement: Placement) -> bool:
+    def _victims_have_exited(self, job: JobRecord, placement: Placement) -> bool:
         """Return whether all victims of a nominated placement have exited."""
-        nodes = self._state.books.nodes
+        nodes = self._state.store.nodes
         slot = nodes.slot_of[placement.node]
-        with self._state.books.jobs.guard(job, "planning"):
+        with self._state.store.jobs.guard(job, "planning"):
             taken = any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
-            return not taken and self.table.ledger.is_free(slot) and not self._is_kept_out(job, slot)
+            return not taken and self.table.cache.is_within_capacity(slot) and not self._violates_constraints(job, slot)
 
-    def _is_kept_out(self, job: JobRecord, slot: int) -> bool:
+    def _violates_constraints(self, job: JobRecord, slot: int) -> bool:
         """Return whether a workload that is still stopping keeps the job off a node by affinity or spread rules."""
-        books, world = self._state.books, self.table.world
-        if world.crowd is None or not any(books.attempts.stop_index[row] for row in books.nodes.rows[slot]):
+        store, view = self._state.store, self.table.view
+        if view.workloads is None or not any(store.attempts.stop_index[row] for row in store.nodes.rows[slot]):
             return False
-        with world.crowd.beside(None):  # do not count the job's own assumed allocation
-            return not filters.is_welcome(world, self._request_for(job), slot)
+        with view.workloads.assuming(None):  # do not count the job's own assumed allocation
+            return not filters.passes_workload_filters(view, self._request_for(job), slot)
 
-    def serve(self, priority: int, takes: Callable[[str], bool] | None) -> None:
+    def schedule_priority(self, priority: int, is_local: Callable[[str], bool] | None) -> None:
         """Let the namespaces of one priority, and their jobs, take turns until nothing more can be placed."""
-        jobs, accounts = self._state.books.jobs, self._accounts
-        counts = jobs.lines.counts(priority)
-        longest = self.left if sum(counts.values()) == 1 else evaluations.FAIR_SHARE
-        for namespace, ahead in turns(counts, accounts, self.made):
-            if self.left <= 0:
+        jobs, shares = self._state.store.jobs, self._shares
+        counts = jobs.queue.counts(priority)
+        longest = self.budget if sum(counts.values()) == 1 else evaluations.FAIR_SHARE
+        for namespace, share_limit in namespace_turns(counts, shares, self.placements):
+            if self.budget <= 0:
                 return
-            name = jobs.lines.take_turn(priority, namespace)
+            name = jobs.queue.next_job(priority, namespace)
             if name is None:
                 continue
             job = jobs.by_id[name]
             with jobs.guard(job, "planning"):
-                if takes is not None and not takes(name):
-                    self._make_way(job, "foreign")
-                elif not self._is_stuck(job):
-                    self._turn(job, longest, ahead, movable=len(counts) == 1 and self._regime is None)
+                if is_local is not None and not is_local(name):
+                    self._block(job, "foreign")
+                elif not self._is_unschedulable(job):
+                    self._schedule_job(job, longest, share_limit, movable=len(counts) == 1 and self._ownership is None)
 
-    def hold(self, job: JobRecord, reservation: Reservation, takes: Callable[[str], bool] | None) -> None:
+    def hold_reservation(
+        self, job: JobRecord, reservation: Reservation, is_local: Callable[[str], bool] | None
+    ) -> None:
         """Try the job with the reservation first. If it does not fit yet, withhold its capacity from later jobs."""
-        if self._drafter.flights.of(job.id):
+        if self._planner.tracker.of(job.id):
             return
-        if (takes is None or takes(job.id)) and not self._is_stuck(job):
-            self._turn(job, 1, None, movable=False)
-            if self._drafter.flights.of(job.id):
+        if (is_local is None or is_local(job.id)) and not self._is_unschedulable(job):
+            self._schedule_job(job, 1, None, movable=False)
+            if self._planner.tracker.of(job.id):
                 return
         request = replace(self._request_for(job), ports=())
-        self._held = [Booking(job.id, request, seat.slot) for seat in reservation.seats]
-        self._awaited += self._held
-        for booking in self._held:
-            self.table.ledger.book(booking)
-        self.table.ledger.undone(len(self._held))
+        self._reserved = [Assumption(job.id, request, seat.slot) for seat in reservation.nodes_reserved]
+        self._withheld += self._reserved
+        for assumption in self._reserved:
+            self.table.cache.assume(assumption)
+        self.table.cache.discount_changes(len(self._reserved))
 
-    def let_go(self) -> None:
+    def release_reservation(self) -> None:
         """Undo `hold_reservation`. Each cycle reads the reservation from the state again."""
-        for booking in self._held:
-            self.table.ledger.book(booking, -1)
-        self.table.ledger.undone(len(self._held))
+        for assumption in self._reserved:
+            self.table.cache.assume(assumption, -1)
+        self.table.cache.discount_changes(len(self._reserved))
 
-    def _turn(self, job: JobRecord, most: int, ahead: int | None, *, movable: bool) -> None:
+    def _schedule_job(self, job: JobRecord, limit: int, share_limit: int | None, *, movable: bool) -> None:
         """Place up to `limit` allocations of a job, within its quota and fair share. A gang is placed as a whole."""
-        room, before = self._accounts.room(job), len(self.made)
+        quota_left, before = self._shares.quota_left(job), len(self.placements)
         held = len(self._gang_holds.get(job.id, ()))  # these already count against the quota
-        if room is not None and room + held < (job.waiting.ready_count() if job.spec.gang else 1):
+        if quota_left is not None and quota_left + held < (job.pending.ready_count() if job.spec.gang else 1):
             self.blocked[job.id] = None
-            self._make_way(job, "held")
+            self._block(job, "held")
             return
         if job.spec.gang:
-            self._take_gang(job)
+            self._place_gang(job)
         else:
-            most = min(most, self.left if ahead is None else self._accounts.until(ahead, job))
-            most = min(most, self.left if room is None else min(room, self.left))
-            self._take(job, most, movable=movable and room is None)
-        self._accounts.took(job, max(0, len(self.made) - before - held))
+            limit = min(limit, self.budget if share_limit is None else self._shares.count_until(share_limit, job))
+            limit = min(limit, self.budget if quota_left is None else min(quota_left, self.budget))
+            self._place_allocations(job, limit, movable=movable and quota_left is None)
+        self._shares.charge(job, max(0, len(self.placements) - before - held))
 
-    def _is_stuck(self, job: JobRecord) -> bool:
+    def _is_unschedulable(self, job: JobRecord) -> bool:
         """Return whether the job was unschedulable and nothing relevant has changed since."""
-        if self._regime is not None:
-            return self._is_hopeless(job)
-        stuck = self._drafter.stuck.get(job.id)
-        if stuck is None:
+        if self._ownership is not None:
+            return self._is_class_blocked(job)
+        unschedulable = self._planner.unschedulable.get(job.id)
+        if unschedulable is None:
             return False
-        if stuck.version != job.version or stuck.mark != self._mark(plain=stuck.plain):
-            del self._drafter.stuck[job.id]
+        if unschedulable.version != job.version or unschedulable.stamp != self._stamp(
+            capacity_only=unschedulable.capacity_only
+        ):
+            del self._planner.unschedulable[job.id]
             return False
         self.blocked[job.id] = None
         return True
 
-    def _is_hopeless(self, job: JobRecord) -> bool:
+    def _is_class_blocked(self, job: JobRecord) -> bool:
         """Like `_is_unschedulable`, for a long queue, where one job stands for its whole class."""
         for cause in ("full", "held"):
-            if self._drafter.aside.is_hopeless(cause, self._kind(job, cause), self._news(cause)):
+            if self._planner.blocked_evals.is_blocked(
+                cause, self._equivalence_class(job, cause), self._blocked_stamp(cause)
+            ):
                 self.blocked[job.id] = None
-                self._make_way(job, cause)
+                self._block(job, cause)
                 return True
         return False
 
-    def _take(self, job: JobRecord, most: int, *, movable: bool) -> None:
+    def _place_allocations(self, job: JobRecord, limit: int, *, movable: bool) -> None:
         """Place up to `limit` ready allocations of a job. If `movable`, they may be repacked later in the cycle."""
-        request, turn = self._request_for(job), None
-        movable, is_crowded = movable and self._second_look.is_for(request), self.table.world.node_count <= _CROWDED
+        request, picker = self._request_for(job), None
+        movable, is_small_cluster = (
+            movable and self._repacker.can_repack(request),
+            self.table.view.node_count <= _SMALL_CLUSTER_NODES,
+        )
         excluded = self._state.excluded_nodes(job)
-        for key, ordinal in self._left_out(job):
-            if turn is None:
-                turn = Turn(self.table, job.id, request, (), self._awaited)
-                self.left -= turn.start
-            penalties = self._state.books.failures.penalties(job, ordinal)
+        for key, ordinal in self._unplaced(job):
+            if picker is None:
+                picker = NodePicker(self.table, job.id, request, (), self._withheld)
+                self.budget -= picker.setup_cost
+            penalties = self._state.store.failures.penalties(job, ordinal)
             movable = movable and not penalties  # repacking ignores penalties
-            slot = turn.least_penalized(key[0], penalties, excluded)
-            self.left -= turn.cost
+            slot = picker.least_penalized(key[0], penalties, excluded)
+            self.budget -= picker.cost
             victims = None
             if slot is None:
-                made = self._make_room(job, request, within=gathering.excluding(self.table, excluded))
-                if made is None:
-                    self._give_up(job, request)
+                preempted = self._preempt(job, request, within=gathering.excluding(self.table, excluded))
+                if preempted is None:
+                    self._mark_unschedulable(job, request)
                     if movable:
-                        self._second_look.hopeless.append(job)
+                        self._repacker.unschedulable.append(job)
                     return
-                slot, victims = made.slot, self._named(made)
-            spares = turn.spares(slot) if is_crowded and victims is None else ()
+                slot, victims = preempted.slot, self._victim_ids(preempted)
+            spares = picker.spares(slot) if is_small_cluster and victims is None else ()
             if penalties:
                 spares = [spare for spare in spares if spare not in penalties]
-            flight = Flight(job.id, request, slot, job, ordinal, job.version)
-            turn.book(flight)
+            entry = InFlightPlacement(job.id, request, slot, job, ordinal, job.version)
+            picker.assume(entry)
             if movable and victims is None:
-                self._second_look.placed[key] = flight
-            self._add(key, flight, victims, spares)
-            most -= 1
-            if most == 0 or self.left <= 0:
+                self._repacker.placed[key] = entry
+            self._add(key, entry, victims, spares)
+            limit -= 1
+            if limit == 0 or self.budget <= 0:
                 return
 
-    def _take_gang(self, job: JobRecord) -> None:
+    def _place_gang(self, job: JobRecord) -> None:
         """Place all pending members of a gang, or none. The cycle's budget does not limit a gang.
 
         If any member needs preemption, all members are nominated until the victims have exited.
         """
-        flights, request = self._drafter.flights, self._request_for(job)
+        tracker, request = self._planner.tracker, self._request_for(job)
         keys = {
             ordinal: (job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal))
-            for ordinal in job.waiting.ready()
+            for ordinal in job.pending.ready()
         }
-        holds, ledger = list[Booking](self._gang_holds.get(job.id, {}).values()), self.table.ledger
-        if sum(flights.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
+        holds, cache = list[Assumption](self._gang_holds.get(job.id, {}).values()), self.table.cache
+        if sum(tracker.of(job.id).values()) > len(holds) or any(key in self._skip for key in keys.values()):
             return
-        if job.waiting.backing_off() or self._state.books.has_stopping_member(job):
+        if job.pending.backing_off() or self._state.store.has_stopping_member(job):
             return
         # Held capacity is free for this gang only, and takes precedence over another job's reservation on its node.
-        reserved = [each for each in self._held if any(each.slot == hold.slot for hold in holds)]
-        for booking in (*holds, *reserved):
-            ledger.book(booking, -1)
-            self._awaited = [each for each in self._awaited if each is not booking]
-            self._held = [each for each in self._held if each is not booking]
-        placed = bool(request.rules.neighbours.rather_near) and self._gather(job, request, keys)
+        reserved = [each for each in self._reserved if any(each.slot == hold.slot for hold in holds)]
+        for assumption in (*holds, *reserved):
+            cache.assume(assumption, -1)
+            self._withheld = [each for each in self._withheld if each is not assumption]
+            self._reserved = [each for each in self._reserved if each is not assumption]
+        placed = bool(request.rules.pod_affinity.preferred) and self._place_gang_in_domain(job, request, keys)
         if not placed:
-            within = gathering.roomy(self._state, self.table, job, request, len(keys))
-            placed = self._take_all(job, request, keys, within, preempts=True)
-        self._held += reserved
-        for booking in reserved if placed else (*holds, *reserved):
-            ledger.book(booking)
-            ledger.undone(2)
-            self._awaited.append(booking)
+            within = gathering.domains_with_capacity(self._state, self.table, job, request, len(keys))
+            placed = self._place_all(job, request, keys, within, preempts=True)
+        self._reserved += reserved
+        for assumption in reserved if placed else (*holds, *reserved):
+            cache.assume(assumption)
+            cache.discount_changes(2)
+            self._withheld.append(assumption)
         if not placed:
-            self._give_up(job, request)
+            self._mark_unschedulable(job, request)
 
-    def _gather(self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key]) -> bool:
+    def _place_gang_in_domain(self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey]) -> bool:
         """Try to place a gang within one preferred domain, smallest topology first. Return whether it worked."""
-        for place, roomy in gathering.preferred(self.table, request, len(keys)):
-            turn = Turn(self.table, job.id, request, [roomy], self._awaited)
-            slot = turn.least_penalized(job.id, self._state.books.failures.penalties(job, min(keys, default=0)))
-            self.left -= turn.cost
-            if slot is not None and self._take_all(job, request, keys, [roomy, gathering.around(place, slot)]):
+        for domain_of, with_capacity in gathering.preferred(self.table, request, len(keys)):
+            picker = NodePicker(self.table, job.id, request, [with_capacity], self._withheld)
+            slot = picker.least_penalized(job.id, self._state.store.failures.penalties(job, min(keys, default=0)))
+            self.budget -= picker.cost
+            if slot is not None and self._place_all(
+                job, request, keys, [with_capacity, gathering.same_domain(domain_of, slot)]
+            ):
                 return True
         return False
 
-    def _take_all(
-        self, job: JobRecord, request: PlacementRequest, keys: dict[int, Key], within: Sequence[Sieve],
+    def _place_all(
+        self, job: JobRecord, request: PlacementRequest, keys: dict[int, AttemptKey], within: Sequence[DomainFilter],
         *, preempts: bool = False,
     ) -> bool:  # fmt: skip
         """Place these allocations on nodes that pass `within`. Place none and return False unless all fit."""
-        ledger, turn = self.table.ledger, Turn(self.table, job.id, request, within, self._awaited)
-        found, victims = list[Flight](), list[Victims]()
-        going, slot, roomy = dict(self._going), None, 0
+        cache, picker = self.table.cache, NodePicker(self.table, job.id, request, within, self._withheld)
+        found, victims = list[InFlightPlacement](), list[Victims]()
+        stopping, slot, freed_for = dict(self._stopping), None, 0
         for ordinal, key in keys.items():
             leaving: Victims = ()
-            if roomy:  # the last preemption freed capacity for this member too
-                roomy -= 1
+            if freed_for:  # the last preemption freed capacity for this member too
+                freed_for -= 1
             else:
-                slot = turn.least_penalized(key[0], self._state.books.failures.penalties(job, ordinal))
-                self.left -= turn.cost
+                slot = picker.least_penalized(key[0], self._state.store.failures.penalties(job, ordinal))
+                self.budget -= picker.cost
             if slot is None:
-                made = self._make_room(job, request, len(keys) - len(found), within) if preempts else None
-                if made is None:
-                    for flight in reversed(found):
-                        ledger.book(flight, -1)
-                    ledger.undone(2 * len(found))
-                    self._going = going
+                preempted = self._preempt(job, request, len(keys) - len(found), within) if preempts else None
+                if preempted is None:
+                    for entry in reversed(found):
+                        cache.assume(entry, -1)
+                    cache.discount_changes(2 * len(found))
+                    self._stopping = stopping
                     return False
-                slot, leaving, roomy = made.slot, self._named(made), made.count - 1
-            found.append(Flight(job.id, request, slot, job, ordinal, job.version))
+                slot, leaving, freed_for = preempted.slot, self._victim_ids(preempted), preempted.count - 1
+            found.append(InFlightPlacement(job.id, request, slot, job, ordinal, job.version))
             victims.append(leaving)
-            turn.book(found[-1])
+            picker.assume(found[-1])
         for key in self._gang_holds.pop(job.id, ()):
-            self._drafter.flights.withdraw(key)
-        for flight, key, leaving in zip(found, keys.values(), victims, strict=True):
-            self._add(key, flight, leaving if any(victims) else None)
+            self._planner.tracker.withdraw(key)
+        for entry, key, leaving in zip(found, keys.values(), victims, strict=True):
+            self._add(key, entry, leaving if any(victims) else None)
         return True
 
-    def _add(self, key: Key, flight: Flight, victims: Victims | None = None, spares: Sequence[int] = ()) -> None:
+    def _add(
+        self, key: AttemptKey, entry: InFlightPlacement, victims: Victims | None = None, spares: Sequence[int] = ()
+    ) -> None:
         """Add a placement that is already assumed to the plan."""
-        self._drafter.flights.add(key, flight)
+        self._planner.tracker.add(key, entry)
         if victims is not None:
-            self._awaited.append(flight)
-        world = self.table.world
-        names, generations = world.names, world.generations
-        slot = flight.slot
+            self._withheld.append(entry)
+        view = self.table.view
+        names, generations = view.names, view.generations
+        slot = entry.slot
         others = tuple([(names[spare], generations[spare]) for spare in spares]) if spares else ()
-        self.made.append(Placement(*key, flight.record.version, names[slot], generations[slot], victims, others))
+        self.placements.append(Placement(*key, entry.record.version, names[slot], generations[slot], victims, others))
 
-    def look_again(self, now_ms: int) -> None:
+    def repack_if_needed(self, now_ms: int) -> None:
         """If a job did not fit, rearrange this cycle's movable placements so that more allocations fit."""
-        look, flights = self._second_look, self._drafter.flights
-        if not look.hopeless:
+        repacker, tracker = self._repacker, self._planner.tracker
+        if not repacker.unschedulable:
             return
-        with self._state.books.jobs.guard(look.hopeless[0], "repacking to fit it"):
-            found = look.more_fitting(self._left_out, now_ms)
+        with self._state.store.jobs.guard(repacker.unschedulable[0], "repacking to fit it"):
+            found = repacker.find_better(self._unplaced, now_ms)
         if found is None:
             return
-        for key, flight in look.placed.items():
-            self.table.ledger.book(flight, -1)
-            flights.remove(key)
-        self.made = [each for each in self.made if (each.allocation, each.attempt) not in look.placed]
-        for key, flight in found.items():
-            self.table.ledger.book(flight)
-            self._add(key, flight)
-        for job in dict.fromkeys([*look.hopeless, *(flight.record for flight in look.placed.values())]):
+        for key, entry in repacker.placed.items():
+            self.table.cache.assume(entry, -1)
+            tracker.remove(key)
+        self.placements = [each for each in self.placements if (each.allocation, each.attempt) not in repacker.placed]
+        for key, entry in found.items():
+            self.table.cache.assume(entry)
+            self._add(key, entry)
+        for job in dict.fromkeys([*repacker.unschedulable, *(entry.record for entry in repacker.placed.values())]):
             self.blocked.pop(job.id, None)
-            self._drafter.stuck.pop(job.id, None)
-            if next(self._left_out(job), None) is not None:
-                with self._state.books.jobs.guard(job, "planning"):
-                    self._give_up(job, self._request_for(job))
+            self._planner.unschedulable.pop(job.id, None)
+            if next(self._unplaced(job), None) is not None:
+                with self._state.store.jobs.guard(job, "planning"):
+                    self._mark_unschedulable(job, self._request_for(job))
 
     def _request_for(self, job: JobRecord) -> PlacementRequest:
-        return request_for(job, self.table.world.resources)
+        return request_for(job, self.table.view.resources)
 
-    def _left_out(self, job: JobRecord) -> Iterator[tuple[Key, int]]:
+    def _unplaced(self, job: JobRecord) -> Iterator[tuple[AttemptKey, int]]:
         """Yield (key, ordinal) for the job's ready allocations that are neither in flight nor skipped."""
-        aloft = self._drafter.flights.of(job.id)
-        for ordinal in job.waiting.ready():
-            if ordinal not in aloft:
+        in_flight = self._planner.tracker.of(job.id)
+        for ordinal in job.pending.ready():
+            if ordinal not in in_flight:
                 key = job.allocation(ordinal), evaluations.next_attempt(self._state, job, ordinal)
                 if key not in self._skip:
                     yield key, ordinal
 
-    def _make_room(
-        self, job: JobRecord, request: PlacementRequest, most: int = 1, within: Sequence[Sieve] = ()
-    ) -> Made | None:
+    def _preempt(
+        self, job: JobRecord, request: PlacementRequest, limit: int = 1, within: Sequence[DomainFilter] = ()
+    ) -> Preemption | None:
         """Find victims whose capacity fits one to `limit` allocations of the job. Return None if preemption cannot
         help.
         """
         if job.spec.preemption == "Never":
             return None
-        if not self._state.books.nodes.levels.any_below(job.spec.priority):
+        if not self._state.store.nodes.by_priority.any_below(job.spec.priority):
             return None
-        self.left -= _EVICTION
+        self.budget -= _PREEMPTION_COST
         if self._fits_soon(job, request, within):
             return None
-        made = make_room(self._state, self.table, job, request, self._going, self._held_in_place, most, within)
-        if made is not None:
-            self._going.update(dict.fromkeys(made.rows))
-        return made
+        preempted = find_preemption(
+            self._state, self.table, job, request, self._stopping, self._protected, limit, within
+        )
+        if preempted is not None:
+            self._stopping.update(dict.fromkeys(preempted.rows))
+        return preempted
 
-    def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[Sieve]) -> bool:
+    def _fits_soon(self, job: JobRecord, request: PlacementRequest, within: Sequence[DomainFilter]) -> bool:
         """Return whether affinity will admit the job to free capacity once the nominated allocations are placed.
 
         Reservations are not waited for, because they may take too long.
         """
-        if not self._awaited or not (request.rules.neighbours.near or request.rules.spread):
+        if not self._withheld or not (request.rules.pod_affinity.required or request.rules.spread):
             return False
-        return Turn(self.table, job.id, request, within, self._held).best(job.id) is not None
+        return NodePicker(self.table, job.id, request, within, self._reserved).best(job.id) is not None
 
-    def _named(self, made: Made) -> Victims:
+    def _victim_ids(self, preempted: Preemption) -> Victims:
         """Return the victims as (allocation, epoch) pairs."""
-        books = self._state.books
-        return tuple((books.allocation_of(row), books.attempts.epoch[row]) for row in made.rows)
+        store = self._state.store
+        return tuple((store.allocation_of(row), store.attempts.epoch[row]) for row in preempted.rows)
 
-    def _give_up(self, job: JobRecord, request: PlacementRequest) -> None:
+    def _mark_unschedulable(self, job: JobRecord, request: PlacementRequest) -> None:
         self.blocked[job.id] = None
         # Lower-priority placements in flight become possible victims once applied, although no capacity is freed.
-        plain = job.spec.priority <= self._least_aloft and self._waits_for_room(job, request)
-        if self._regime is not None:
-            self._make_way(job, "full" if plain else "held")
+        capacity_only = job.spec.priority <= self._lowest_in_flight_priority and self._needs_capacity_only(job, request)
+        if self._ownership is not None:
+            self._block(job, "full" if capacity_only else "held")
             return
-        self._drafter.stuck[job.id] = Stuck(job.version, plain, self._mark(plain=plain))
+        self._planner.unschedulable[job.id] = Unschedulable(
+            job.version, capacity_only, self._stamp(capacity_only=capacity_only)
+        )
 
-    def _waits_for_room(self, job: JobRecord, request: PlacementRequest) -> bool:
+    def _needs_capacity_only(self, job: JobRecord, request: PlacementRequest) -> bool:
         """Return whether only freed capacity can help the job, whatever happens to affinity and spread."""
-        if request.ports or request.gpu_thousandths or self._state.books.failures.repeated(job):
+        if request.ports or request.gpu_thousandths or self._state.store.failures.repeated(job):
             return False
-        return not self.table.is_ruled(request) or lacks_room(self._state, self.table, job.spec.priority, request)
+        return not self.table.has_workload_rules(request) or lacks_capacity(
+            self._state, self.table, job.spec.priority, request
+        )
 
-    def _mark(self, *, plain: bool) -> tuple[int, int]:
-        return self.table.hope(plain=plain), self._state.books.jobs.eased
+    def _stamp(self, *, capacity_only: bool) -> tuple[int, int]:
+        return self.table.change_stamp(capacity_only=capacity_only), self._state.store.jobs.unblock_events
 
     @cached_property
-    def _held_in_place(self) -> Held | None:
+    def _protected(self) -> ProtectedAttempts | None:
         """Attempts that disruption budgets protect. The state does not change during a cycle."""
-        return self._state.books.budgets.held()
+        return self._state.store.budgets.protected()
 
     @cached_property
-    def _least_aloft(self) -> int:
+    def _lowest_in_flight_priority(self) -> int:
         """The lowest priority of any placement in flight."""
-        return self._drafter.flights.lowest_priority()
+        return self._planner.tracker.lowest_priority()

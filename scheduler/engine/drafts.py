@@ -13,29 +13,29 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.commands import Placement
-from scheduler.engine.aside import LONG_QUEUE_JOBS, Aside
-from scheduler.engine.drafting import Drafting, Stuck
-from scheduler.engine.flights import Flight, Flights, Key
-from scheduler.engine.ledger import Booking
+from scheduler.engine.aside import LONG_QUEUE_JOBS, BlockedEvals
+from scheduler.engine.drafting import SchedulingCycle, Unschedulable
+from scheduler.engine.flights import InFlightPlacement, InFlightTracker, AttemptKey
+from scheduler.engine.ledger import Assumption
 from scheduler.engine.resources import Amounts
-from scheduler.engine.selectors import Flags
-from scheduler.engine.shares import whole
-from scheduler.engine.table import Table
+from scheduler.engine.selectors import Mask
+from scheduler.engine.shares import total_capacity
+from scheduler.engine.table import ScoreTable
 from scheduler.evaluations import next_attempt
 from scheduler.state.views import request_for
 
 if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
     from scheduler.state.reservations import Reservation
-    from scheduler.state.state import State
+    from scheduler.state.state import FSM
 
-DRAFT_PLACEMENTS_MAX: Final = 256
-_LANDED: Final = 4
+PLACEMENTS_PER_CYCLE_MAX: Final = 256
+_RETIRED_PER_DECISION: Final = 4
 """Retiring this many in-flight placements costs as much as one decision."""
-NOTHING: Final[Mapping[Key, Placement]] = {}
+NO_PLACEMENTS: Final[Mapping[AttemptKey, Placement]] = {}
 
 
-class Draft(Struct, frozen=True):
+class ProposedPlan(Struct, frozen=True):
     """The outcome of one scheduling cycle.
 
     Attributes:
@@ -51,41 +51,41 @@ class Draft(Struct, frozen=True):
     ring_epoch: int = 0
 
 
-class Drafter:
+class Planner:
     """Make plans against one FSM, and cache what does not change between cycles.
 
     The caches never affect a decision: a new planner makes the same plan.
     """
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: FSM) -> None:
         self.state = state
-        self.flights = Flights(state)
-        self.stuck: dict[str, Stuck] = {}
-        self.aside = Aside()
-        state.books.jobs.line_up(state.books.jobs.waiting)  # requeue the jobs that an earlier planner blocked
-        self.era = object()
+        self.tracker = InFlightTracker(state)
+        self.unschedulable: dict[str, Unschedulable] = {}
+        self.blocked_evals = BlockedEvals()
+        state.store.jobs.requeue(state.store.jobs.pending)  # requeue the jobs that an earlier planner blocked
+        self.generation = object()
         """Replaced whenever all unschedulable jobs must be retried."""
-        self._table: Table | None = None
+        self._table: ScoreTable | None = None
         self._reserved: Reservation | None = None
-        self._nominated: tuple[int, Mapping[Key, Placement]] = (-1, NOTHING)
+        self._nominated: tuple[int, Mapping[AttemptKey, Placement]] = (-1, NO_PLACEMENTS)
         """(log index, the nominations at that index)."""
         self._victims: tuple[int, dict[tuple[str, int], int | None]] = (-1, {})
         """(log index, the rows of in-flight victims by allocation and epoch at that index)."""
-        self._present: tuple[object, Flags] = (None, np.zeros(0, dtype=bool))
-        self.whole: Amounts = {}  # the total capacity of all nodes
+        self._present: tuple[object, Mask] = (None, np.zeros(0, dtype=bool))
+        self.total_capacity: Amounts = {}  # the total capacity of all nodes
 
-    def draft(
+    def plan(
         self,
         now_ms: int,
         *,
-        limit: int = DRAFT_PLACEMENTS_MAX,
+        limit: int = PLACEMENTS_PER_CYCLE_MAX,
         absent: Sequence[str] = (),
-        in_flight: Mapping[Key, Placement] = NOTHING,
-        skip: Collection[Key] = (),
+        in_flight: Mapping[AttemptKey, Placement] = NO_PLACEMENTS,
+        skip: Collection[AttemptKey] = (),
         owner: str = "",
-        takes: Callable[[str], bool] | None = None,
-        regime: Hashable = None,
-    ) -> Draft:
+        is_local: Callable[[str], bool] | None = None,
+        ownership: Hashable = None,
+    ) -> ProposedPlan:
         """Run one scheduling cycle over the allocations that are ready.
 
         Args:
@@ -101,54 +101,59 @@ class Drafter:
         Raises:
             JobError: Planning failed on one job. Discard this planner: its caches may be half updated.
         """
-        jobs = self.state.books.jobs
+        jobs = self.state.store.jobs
         jobs.promote(now_ms)
-        many = len(jobs.waiting) > LONG_QUEUE_JOBS
-        if self.aside and not many:
-            jobs.line_up(self.aside.clear())
-        if not jobs.lines.priorities() and not self.aside:
-            return Draft((), (), more=False)
+        is_long_queue = len(jobs.pending) > LONG_QUEUE_JOBS
+        if self.blocked_evals and not is_long_queue:
+            jobs.requeue(self.blocked_evals.clear())
+        if not jobs.queue.priorities() and not self.blocked_evals:
+            return ProposedPlan((), (), more=False)
         if self._nominated[0] != self.state.index:
             self._nominated = self.state.index, self.state.nominations()
         nominated = self._nominated[1]
-        if not nominated and not many and self._is_idle(in_flight, skip, takes):
-            return Draft((), (), more=False)
-        moves = self.flights.moves
-        table = self._followed(absent, owner, {**nominated, **in_flight} if nominated else in_flight)
-        kept = self._reservation()
-        limit = max(1, limit - (self.flights.moves - moves) // _LANDED)
-        drafting = Drafting(self, table, skip, limit, self._going(in_flight), self._awaited(nominated, in_flight))
-        if many:
-            drafting.is_long((self.state.books.shards.epoch, regime))
-        with table.ledger.joined():
-            drafting.keep([placement for key, placement in nominated.items() if key not in in_flight], takes)
-            for priority in jobs.lines.priorities():
-                if kept is not None and priority <= kept[0].spec.priority:
-                    with jobs.guard(kept[0], "planning"):
-                        drafting.hold(*kept, takes)
-                    kept = None
-                drafting.serve(priority, takes)
-            drafting.look_again(now_ms)
-            drafting.let_go()
-        more = drafting.left <= 0 or (many and drafting.has_news())
-        return Draft(tuple(drafting.made), tuple(drafting.blocked), more, self.state.books.shards.epoch)
+        if not nominated and not is_long_queue and self._is_idle(in_flight, skip, is_local):
+            return ProposedPlan((), (), more=False)
+        changes = self.tracker.changes
+        table = self._synced_table(absent, owner, {**nominated, **in_flight} if nominated else in_flight)
+        reserved = self._reservation()
+        limit = max(1, limit - (self.tracker.changes - changes) // _RETIRED_PER_DECISION)
+        cycle = SchedulingCycle(
+            self, table, skip, limit, self._stopping_rows(in_flight), self._withheld(nominated, in_flight)
+        )
+        if is_long_queue:
+            cycle.enter_long_queue_mode((self.state.store.shards.epoch, ownership))
+        with table.cache.counting_assumed():
+            cycle.place_nominated([placement for key, placement in nominated.items() if key not in in_flight], is_local)
+            for priority in jobs.queue.priorities():
+                if reserved is not None and priority <= reserved[0].spec.priority:
+                    with jobs.guard(reserved[0], "planning"):
+                        cycle.hold_reservation(*reserved, is_local)
+                    reserved = None
+                cycle.schedule_priority(priority, is_local)
+            cycle.repack_if_needed(now_ms)
+            cycle.release_reservation()
+        more = cycle.budget <= 0 or (is_long_queue and cycle.has_unblockable_jobs())
+        return ProposedPlan(tuple(cycle.placements), tuple(cycle.blocked), more, self.state.store.shards.epoch)
 
-    def _forget(self) -> None:
+    def _retry_all(self) -> None:
         """Make all unschedulable jobs eligible for a retry."""
-        self.stuck.clear()
-        self.era = object()
+        self.unschedulable.clear()
+        self.generation = object()
 
     def _is_idle(
-        self, in_flight: Mapping[Key, Placement], skip: Collection[Key], takes: Callable[[str], bool] | None
+        self,
+        in_flight: Mapping[AttemptKey, Placement],
+        skip: Collection[AttemptKey],
+        is_local: Callable[[str], bool] | None,
     ) -> bool:
         """Return whether every ready allocation is in flight, skipped or another planner's."""
-        jobs = self.state.books.jobs
-        for name in jobs.lines:
-            if takes is None or takes(name):
+        jobs = self.state.store.jobs
+        for name in jobs.queue:
+            if is_local is None or is_local(name):
                 job = jobs.by_id[name]
-                if job.waiting.ready_count() > len(in_flight) + len(skip):
+                if job.pending.ready_count() > len(in_flight) + len(skip):
                     return False
-                for ordinal in job.waiting.ready():
+                for ordinal in job.pending.ready():
                     key = job.allocation(ordinal), next_attempt(self.state, job, ordinal)
                     if key not in in_flight and key not in skip:
                         return False
@@ -156,71 +161,75 @@ class Drafter:
 
     def _reservation(self) -> tuple[JobRecord, Reservation] | None:
         """Return the active reservation. If it changed, unschedulable jobs are retried."""
-        kept = self.state.books.reservations.standing()
-        now = None if kept is None else kept[1]
+        reserved = self.state.store.reservations.active()
+        now = None if reserved is None else reserved[1]
         if now is not self._reserved:
             self._reserved = now
-            self._forget()
-        return kept
+            self._retry_all()
+        return reserved
 
-    def _going(self, in_flight: Mapping[Key, Placement]) -> dict[int, None]:
+    def _stopping_rows(self, in_flight: Mapping[AttemptKey, Placement]) -> dict[int, None]:
         """Return the rows of live attempts whose preemption is in flight. A plan with an unknown outcome may outlast
         them.
         """
         if self._victims[0] != self.state.index:
             self._victims = self.state.index, {}
-        rows, books = self._victims[1], self.state.books
+        rows, store = self._victims[1], self.state.store
         victims = [victim for placement in in_flight.values() if placement.victims for victim in placement.victims]
         for victim in victims:
             if victim not in rows:
-                found = books.find(*victim)
-                rows[victim] = found if books.is_live(found) else None
+                found = store.find(*victim)
+                rows[victim] = found if store.is_live(found) else None
         return {row: None for victim in victims if (row := rows[victim]) is not None}
 
-    def _awaited(self, nominated: Iterable[Key], in_flight: Mapping[Key, Placement]) -> list[Booking]:
+    def _withheld(self, nominated: Iterable[AttemptKey], in_flight: Mapping[AttemptKey, Placement]) -> list[Assumption]:
         """Return the assumptions that wait for victims to exit. Only affinity and spread rules need them."""
-        if not self.state.books.jobs.ruled:
+        if not self.state.store.jobs.with_workload_rules:
             return []
         keys = dict.fromkeys([*nominated, *[key for key, each in in_flight.items() if each.victims is not None]])
-        return [flight for key in keys if (flight := self.flights.get(key)) is not None]
+        return [entry for key in keys if (entry := self.tracker.get(key)) is not None]
 
-    def _followed(self, absent: Sequence[str], owner: str, in_flight: Mapping[Key, Placement]) -> Table:
+    def _synced_table(self, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement]) -> ScoreTable:
         """Return the score table for the current state, with the in-flight placements assumed."""
-        if self._table is None or not self._is_followed(self._table, absent, owner, in_flight):
-            self._table = Table(self.state.world(absent, owner))
-            world, nodes = self._table.world, self.state.books.nodes
-            self.whole = whole(world.resources, world.capacity, nodes.gpus.whole(len(nodes)))
-            self.flights.clear()
-            self._forget()
-        self._table.regard(self.state.books.jobs.usual.kinds())
-        for key, placement, job, ordinal in self.flights.unknown(in_flight):
-            slot = self.state.books.nodes.last_slot(placement.node)
-            with self.state.books.jobs.guard(job, "planning"):
-                flight = Flight(job.id, request_for(job, self._table.world.resources), slot, job, ordinal, job.version)
-                self._table.ledger.book(flight)
-            self.flights.add(key, flight)
+        if self._table is None or not self._sync(self._table, absent, owner, in_flight):
+            self._table = ScoreTable(self.state.cluster_view(absent, owner))
+            view, nodes = self._table.view, self.state.store.nodes
+            self.total_capacity = total_capacity(view.resources, view.capacity, nodes.gpus.total(len(nodes)))
+            self.tracker.clear()
+            self._retry_all()
+        self._table.set_gpu_demand(self.state.store.jobs.gpu_demand.sizes())
+        for key, placement, job, ordinal in self.tracker.untracked(in_flight):
+            slot = self.state.store.nodes.last_slot(placement.node)
+            with self.state.store.jobs.guard(job, "planning"):
+                entry = InFlightPlacement(
+                    job.id, request_for(job, self._table.view.resources), slot, job, ordinal, job.version
+                )
+                self._table.cache.assume(entry)
+            self.tracker.add(key, entry)
         return self._table
 
-    def _is_followed(self, table: Table, absent: Sequence[str], owner: str, in_flight: Mapping[Key, Placement]) -> bool:
+    def _sync(
+        self, table: ScoreTable, absent: Sequence[str], owner: str, in_flight: Mapping[AttemptKey, Placement]
+    ) -> bool:
         """Update the table incrementally. Return False if it must be rebuilt."""
-        books, world = self.state.books, table.world
+        store, view = self.state.store, table.view
         same = (
-            books.nodes.topology() is world.topology
-            and (books.jobs.crowd if books.jobs.ruled else None) is world.crowd
-            and (books.shards.owned_by(owner, books.nodes.names) if owner else None) is world.own
-            and books.profiles.chosen is world.chosen
+            store.nodes.topology() is view.topology
+            and (store.jobs.workloads if store.jobs.with_workload_rules else None) is view.workloads
+            and (store.shards.owned_by(owner, store.nodes.names) if owner else None) is view.local
+            and store.profiles.selected is view.profile_names
         )
-        nodes, landed = books.nodes, self.flights.landed(in_flight)
-        if any(job.spec.gpu_thousandths for _, _, job, _ in self.flights.unknown(in_flight)):
+        nodes, retired = store.nodes, self.tracker.retire(in_flight)
+        if any(job.spec.gpu_thousandths for _, _, job, _ in self.tracker.untracked(in_flight)):
             return False  # the free devices depend on the order of the assumptions
-        asked = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
-        if self._present[0] != asked:
-            self._present = asked, nodes.present(absent)
-            self.era = object()
-        return same and table.ledger.follows(nodes.room, self._present[1], nodes.gpus.free(len(nodes)), landed)
+        presence_key = (nodes, len(nodes), tuple(absent))  # restoring a snapshot replaces the node table
+        if self._present[0] != presence_key:
+            self._present = presence_key, nodes.present(absent)
+            self.generation = object()
+        return same and table.cache.sync(nodes.capacities, self._present[1], nodes.gpus.free(len(nodes)), retired)
 
 
-def draft(state: State, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> Draft:
+def make_plan(state: FSM, now_ms: int, *, in_flight: Sequence[Placement] = (), **options: Any) -> ProposedPlan:
     """Make one plan with a new planner. `options` are those of `Planner.plan`."""
-    flying = {(placement.allocation, placement.attempt): placement for placement in in_flight}
-    return Drafter(state).draft(now_ms, in_flight=flying, **options)
+    by_key = {(placement.allocation, placement.attempt): placement for placement in in_flight}
+    return Planner(state).plan(now_ms, in_flight=by_key, **options)

@@ -12,99 +12,103 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from scheduler.engine import between, filters, gpus
-from scheduler.engine.groups import Crowd, Sieve, passing
+from scheduler.engine.groups import WorkloadIndex, DomainFilter, combined_mask
 from scheduler.engine.preemption import PRIORITY_LOWEST
-from scheduler.engine.scores import LEAST
-from scheduler.engine.selectors import ByResource, Flags, Int64s
-from scheduler.engine.table import Table
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.scores import FIT_THRESHOLD
+from scheduler.engine.selectors import ByResource, Mask, Int64s
+from scheduler.engine.table import ScoreTable
+from scheduler.engine.world import PlacementRequest, ClusterView
 
 if TYPE_CHECKING:
     from scheduler.state.jobs import JobRecord
-    from scheduler.state.state import State
+    from scheduler.state.state import FSM
 
 
-def together(world: World, request: PlacementRequest, alone: Int64s, *preferred: Int64s) -> Int64s:
+def domain_fit_counts(view: ClusterView, request: PlacementRequest, per_node: Int64s, *preferred: Int64s) -> Int64s:
     """Return, for each node, how many members fit in total if the first goes there.
 
     `per_node` is the number that fit on each node. The members stay within one domain of every required topology and of
     the `preferred` ones.
     """
-    about = filters.ground(world), request, world.crowd or Crowd()
-    for place in between.scatters(*about):
-        inside = np.flatnonzero((alone > 0) & (place >= 0))
-        one = np.full(int(place.max(initial=-1)) + 1, -1)
-        one[place[inside]] = inside  # the last node of each domain
-        alone = np.where(place < 0, alone, 0)
-        alone[one[one >= 0]] = 1
-    found = np.full(len(alone), alone.sum())
-    for place in (*between.gathers(*about), *preferred):
-        sums = np.bincount(place + 1, alone, minlength=1).astype(np.int64)
+    arguments = filters.node_metadata(view), request, view.workloads or WorkloadIndex()
+    for domain_of in between.exclusive_domains(*arguments):
+        inside = np.flatnonzero((per_node > 0) & (domain_of >= 0))
+        one = np.full(int(domain_of.max(initial=-1)) + 1, -1)
+        one[domain_of[inside]] = inside  # the last node of each domain
+        per_node = np.where(domain_of < 0, per_node, 0)
+        per_node[one[one >= 0]] = 1
+    found = np.full(len(per_node), per_node.sum())
+    for domain_of in (*between.colocation_domains(*arguments), *preferred):
+        sums = np.bincount(domain_of + 1, per_node, minlength=1).astype(np.int64)
         sums[0] = 0  # nodes without a domain
-        found = np.minimum(found, sums[place + 1])
+        found = np.minimum(found, sums[domain_of + 1])
     return found
 
 
-def roomy(state: State, table: Table, job: JobRecord, request: PlacementRequest, count: int) -> list[Sieve]:
+def domains_with_capacity(
+    state: FSM, table: ScoreTable, job: JobRecord, request: PlacementRequest, count: int
+) -> list[DomainFilter]:
     """Return a filter for the nodes whose domain fits `count` members, preempting as few priorities as needed.
 
     The list is empty if the gang has no required pod affinity or no domain is large enough.
     """
-    if not request.rules.neighbours.near:
+    if not request.rules.pod_affinity.required:
         return []
-    nodes, less = state.books.nodes, job.spec.priority if job.spec.preemption != "Never" else PRIORITY_LOWEST
-    alone = _rooms_now(table, request)
-    below = nodes.levels.below(less, len(alone))
-    while not (enough := together(table.world, request, alone) >= count).any():
+    nodes, below_priority = state.store.nodes, job.spec.priority if job.spec.preemption != "Never" else PRIORITY_LOWEST
+    per_node = _feasible_counts_now(table, request)
+    below = nodes.by_priority.below(below_priority, len(per_node))
+    while not (enough := domain_fit_counts(table.view, request, per_node) >= count).any():
         _, freed = next(below, (0, None))
         if freed is None:
             return []
-        alone = _rooms(table, request, table.ledger.left + freed, nodes.gpus.whole(len(alone)))
+        per_node = _feasible_counts(table, request, table.cache.left + freed, nodes.gpus.total(len(per_node)))
     return [_only(table, enough)]
 
 
-def preferred(table: Table, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, Sieve]]:
+def preferred(table: ScoreTable, request: PlacementRequest, count: int) -> Iterator[tuple[Int64s, DomainFilter]]:
     """Yield the gang's preferred topologies, smallest first, each with a filter for the domains that fit `count`
     now.
     """
-    world = table.world
-    for place in between.rather_gathers(filters.ground(world), request, world.crowd or Crowd()):
-        enough = together(world, request, _rooms_now(table, request), place) >= count
+    view = table.view
+    for domain_of in between.preferred_colocation_domains(
+        filters.node_metadata(view), request, view.workloads or WorkloadIndex()
+    ):
+        enough = domain_fit_counts(view, request, _feasible_counts_now(table, request), domain_of) >= count
         if enough.any():
-            yield place, _only(table, enough)
+            yield domain_of, _only(table, enough)
 
 
-def around(place: Int64s, slot: int) -> Sieve:
+def same_domain(domain_of: Int64s, slot: int) -> DomainFilter:
     """Return a filter that passes the domain of one node."""
-    return Sieve(place, np.arange(int(place.max()) + 2) == place[slot])
+    return DomainFilter(domain_of, np.arange(int(domain_of.max()) + 2) == domain_of[slot])
 
 
-def excluding(table: Table, slots: list[int]) -> list[Sieve]:
+def excluding(table: ScoreTable, slots: list[int]) -> list[DomainFilter]:
     """Return filters that reject these nodes."""
-    return [_only(table, ~np.isin(np.arange(len(table.world)), slots))] if slots else []
+    return [_only(table, ~np.isin(np.arange(len(table.view)), slots))] if slots else []
 
 
-def _only(table: Table, nodes: Flags) -> Sieve:
+def _only(table: ScoreTable, nodes: Mask) -> DomainFilter:
     """Return a filter that passes these nodes. It reuses `Topology.per_node`, since each new array would be cached."""
-    return Sieve(filters.ground(table.world).topology.each(), np.append(nodes, False))
+    return DomainFilter(filters.node_metadata(table.view).topology.per_node(), np.append(nodes, False))
 
 
-def _rooms_now(table: Table, request: PlacementRequest) -> Int64s:
+def _feasible_counts_now(table: ScoreTable, request: PlacementRequest) -> Int64s:
     """Like `_feasible_counts`, without preemption."""
-    alone = _rooms(table, request, table.ledger.left, table.ledger.gpus())
-    alone[table.taken_ports(request)] = 0
-    return alone
+    per_node = _feasible_counts(table, request, table.cache.left, table.cache.gpus())
+    per_node[table.taken_ports(request)] = 0
+    return per_node
 
 
-def _rooms(table: Table, request: PlacementRequest, left: Int64s, devices: Int64s | None) -> Int64s:
+def _feasible_counts(table: ScoreTable, request: PlacementRequest, left: Int64s, devices: Int64s | None) -> Int64s:
     """Like `fit_counts`, but 0 on infeasible nodes."""
-    fits = (table.kind(request).worth > LEAST) & (table.ledger.free > LEAST)
-    for sieves in filters.between_workloads(table.world, request):
-        fits &= passing(sieves, len(fits))
-    return np.where(fits, rooms(request, left, devices), 0)
+    fits = (table.row_for(request).base > FIT_THRESHOLD) & (table.cache.free > FIT_THRESHOLD)
+    for domain_filters in filters.workload_filters(table.view, request):
+        fits &= combined_mask(domain_filters, len(fits))
+    return np.where(fits, fit_counts(request, left, devices), 0)
 
 
-def rooms(request: PlacementRequest, left: ByResource, devices: Int64s | None) -> Int64s:
+def fit_counts(request: PlacementRequest, left: ByResource, devices: Int64s | None) -> Int64s:
     """Return how many copies of the request fit on each node, given the free amounts and GPUs."""
     found: Int64s = np.minimum.reduce(
         [left[resource] // amount for resource, amount in enumerate(request.need) if amount]

@@ -11,60 +11,60 @@ from typing import Final
 
 import numpy as np
 
-from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.selectors import Mask, Int64s
 from scheduler.model import GpuShare
 from scheduler.units import format_gpu
 
 WHOLE: Final = 1000
 
 
-def asked(thousandths: int) -> tuple[int, int]:
+def split_request(thousandths: int) -> tuple[int, int]:
     """Split a request into (number of GPUs, thousandths of each)."""
     return (thousandths // WHOLE, WHOLE) if thousandths >= WHOLE else (int(thousandths > 0), thousandths)
 
 
-def by_node(of_devices: Int64s | Flags) -> Int64s:
+def sum_devices(of_devices: Int64s | Mask) -> Int64s:
     """Sum a (nodes, devices) array over its devices. `sum` is three times slower on such a short axis."""
     sums: Int64s = np.einsum("ij->i", of_devices, dtype=np.int64)
     return sums
 
 
-def room(free: Int64s, thousandths: int) -> Flags:
+def fit_mask(free: Int64s, thousandths: int) -> Mask:
     """Return the nodes on which the request fits."""
-    gpus, share = asked(thousandths)
-    enough: Flags = by_node(free >= max(share, 1)) >= gpus
+    gpus, share = split_request(thousandths)
+    enough: Mask = sum_devices(free >= max(share, 1)) >= gpus
     return enough
 
 
 def missing(free: Int64s, thousandths: int) -> Int64s:
     """Return the thousandths that each node lacks. A share is compared with the emptiest device."""
-    gpus, share = asked(thousandths)
+    gpus, share = split_request(thousandths)
     whole = np.maximum(gpus - np.count_nonzero(free >= WHOLE, axis=1), 0) * WHOLE
     short: Int64s = whole if share == WHOLE else np.clip(share - free.max(axis=1, initial=0), 0, share)
     return short
 
 
-def has(free: Int64s, thousandths: int) -> bool:
+def fits_node(free: Int64s, thousandths: int) -> bool:
     """Return whether the request fits on one node."""
-    gpus, share = asked(thousandths)
+    gpus, share = split_request(thousandths)
     return int(np.count_nonzero(free >= max(share, 1))) >= gpus
 
 
-def times(free: Int64s, thousandths: int, most: int) -> int:
+def fit_count(free: Int64s, thousandths: int, limit: int) -> int:
     """Return how many copies of the request fit on one node, up to `limit`."""
-    gpus, share = asked(thousandths)
-    return min(most, int((np.maximum(free, 0) // share).sum()) // gpus) if gpus else most
+    gpus, share = split_request(thousandths)
+    return min(limit, int((np.maximum(free, 0) // share).sum()) // gpus) if gpus else limit
 
 
 def counts(free: Int64s | None, thousandths: int) -> Int64s | int:
     """Return how many copies of the request fit on each node. `free` is None if no node has GPUs."""
-    number, share = asked(thousandths)
+    number, share = split_request(thousandths)
     return 0 if free is None else (np.maximum(free, 0) // share).sum(axis=1) // number
 
 
-def without(free: Int64s, thousandths: int) -> Int64s:
+def after_placing(free: Int64s, thousandths: int) -> Int64s:
     """Return `free` after placing the request on every node. Rows where it does not fit are meaningless."""
-    gpus, share = asked(thousandths)
+    gpus, share = split_request(thousandths)
     if not gpus:
         return free
     if share == WHOLE:
@@ -77,9 +77,9 @@ def without(free: Int64s, thousandths: int) -> Int64s:
     return left
 
 
-def share_of(free: Int64s, thousandths: int) -> GpuShare:
+def assign(free: Int64s, thousandths: int) -> GpuShare:
     """Assign devices on a node where the request fits."""
-    gpus, share = asked(thousandths)
+    gpus, share = split_request(thousandths)
     return GpuShare(devices(free, gpus, share), share)
 
 
@@ -89,26 +89,26 @@ def left_after(free: Int64s, thousandths: int) -> Int64s:
     If the request does not fit yet, it is waiting for those devices, so nothing is left for others.
     """
     left = free.copy()
-    if not has(free, thousandths):
+    if not fits_node(free, thousandths):
         return np.minimum(left, 0)
-    held = share_of(free, thousandths)
+    held = assign(free, thousandths)
     left[list(held.devices)] -= held.thousandths
     return left
 
 
 def fullness(free: Int64s, unit: int) -> Int64s:
     """Score each node from 0 to `unit` by how little GPU it has free, relative to the emptiest node."""
-    left = by_node(np.maximum(free, 0))
+    left = sum_devices(np.maximum(free, 0))
     return unit - left * unit // max(int(left.max(initial=0)), 1)
 
 
-def spelled_free(free: Sequence[int]) -> str:
+def format_free(free: Sequence[int]) -> str:
     """Format a node's free devices, such as ``1 + 0.5``."""
     left = [format_gpu(thousandths) for thousandths in sorted(free, reverse=True) if thousandths > 0]
     return " + ".join(left) or "none"
 
 
-class GpuRoom:
+class GpuCapacity:
     """The free GPU capacity of all nodes, by slot."""
 
     def __init__(self) -> None:
@@ -119,12 +119,12 @@ class GpuRoom:
         """Set a node's number of GPUs. Allocated shares stay allocated, even on a removed device."""
         before = self._counts.get(slot, 0)
         if count != before:
-            self._reach(slot, count)
+            self._ensure_size(slot, count)
             self._free[slot, before:count] += WHOLE
             self._free[slot, count:before] -= WHOLE
             self._counts[slot] = count
 
-    def _reach(self, slot: int, devices: int) -> None:
+    def _ensure_size(self, slot: int, devices: int) -> None:
         rows, width = self._free.shape
         if slot >= rows or devices > width:
             more = max(0, 2 * slot + 1 - rows) if slot >= rows else 0
@@ -136,10 +136,10 @@ class GpuRoom:
         """
         if not self._counts:
             return None
-        self._reach(nodes - 1, 0)
+        self._ensure_size(nodes - 1, 0)
         return self._free[:nodes]
 
-    def whole(self, nodes: int) -> Int64s | None:
+    def total(self, nodes: int) -> Int64s | None:
         """Return `free` as if nothing were allocated."""
         free = self.free(nodes)
         if free is None:
@@ -153,28 +153,28 @@ class GpuRoom:
 
     def free_of(self, slot: int) -> list[int]:
         """Return the free thousandths of one node's devices."""
-        self._reach(slot, 0)
+        self._ensure_size(slot, 0)
         free: list[int] = self._free[slot].tolist()
         return free
 
     def fits(self, slot: int, thousandths: int) -> bool:
         """Return whether the request fits on a node."""
-        self._reach(slot, 0)
-        return has(self._free[slot], thousandths)
+        self._ensure_size(slot, 0)
+        return fits_node(self._free[slot], thousandths)
 
-    def take(self, slot: int, thousandths: int) -> GpuShare:
+    def allocate(self, slot: int, thousandths: int) -> GpuShare:
         """Allocate GPUs on a node where they fit. Every replica picks the same devices."""
-        held = share_of(self._free[slot], thousandths)
-        self.hold(slot, held)
+        held = assign(self._free[slot], thousandths)
+        self.mark_allocated(slot, held)
         return held
 
-    def hold(self, slot: int, held: GpuShare | None) -> None:
+    def mark_allocated(self, slot: int, held: GpuShare | None) -> None:
         """Mark an existing assignment as allocated."""
         if held is not None:
-            self._reach(slot, max(held.devices) + 1)
+            self._ensure_size(slot, max(held.devices) + 1)
             self._free[slot, list(held.devices)] -= held.thousandths
 
-    def give_back(self, slot: int, held: GpuShare | None) -> None:
+    def release(self, slot: int, held: GpuShare | None) -> None:
         """Free an assignment."""
         if held is not None:
             self._free[slot, list(held.devices)] += held.thousandths

@@ -14,24 +14,24 @@ from typing import Final, Protocol
 import numpy as np
 from msgspec import Struct
 
-from scheduler.engine.selectors import Flags, Int32s, Int64s
-from scheduler.model import LabelSelector, Neighbours
+from scheduler.engine.selectors import Mask, Int32s, Int64s
+from scheduler.model import LabelSelector, PodAffinityRules
 
-NO_NEIGHBOURS: Final = Neighbours()
-RULED: Final = "ruled"
+NO_POD_AFFINITY: Final = PodAffinityRules()
+HAS_RULES: Final = "ruled"
 """The index key of groups that have pod affinity rules."""
 CELLS_MAX: Final = 1 << 22
 """The most domains in all counters together. Beyond it, the counters are dropped."""
 
 
-class Counts(dict[int, int]):
+class NodeCounts(dict[int, int]):
     """Node slot -> number of workloads. Nodes without any are absent."""
 
-    __slots__ = ("_dense", "_worth")
+    __slots__ = ("_dense", "_value")
 
     def __init__(self) -> None:
         self._dense: Int32s | None = None
-        self._worth: Callable[[int], int] = int
+        self._value: Callable[[int], int] = int
 
     def add(self, slot: int, number: int) -> None:
         """Add `number`, which may be negative, to a node's count."""
@@ -43,11 +43,11 @@ class Counts(dict[int, int]):
             del self[slot]
         if self._dense is not None:
             if slot < len(self._dense):
-                self._dense[slot] = self._worth(after)
+                self._dense[slot] = self._value(after)
             else:
                 self._dense = None
 
-    def dense(self, count: int, worth: Callable[[int], int]) -> Int32s:
+    def dense(self, count: int, value: Callable[[int], int]) -> Int32s:
         """Return `value(count)` for every node. The array is read-only and is kept up to date from now on.
 
         Args:
@@ -55,66 +55,70 @@ class Counts(dict[int, int]):
             value: Maps a node's count to a value, and 0 to 0. Must be the same function on every call.
         """
         if self._dense is None or len(self._dense) != count:
-            self._worth = worth
+            self._value = value
             self._dense = np.zeros(count, dtype=np.int32)
-            self._dense[list(self)] = [worth(number) for number in self.values()]
+            self._dense[list(self)] = [value(number) for number in self.values()]
         return self._dense
 
 
-class Group(Struct, frozen=True, gc=False):
+class WorkloadGroup(Struct, frozen=True, gc=False):
     """Workloads with the same namespace, labels and pod affinity rules."""
 
     namespace: str
     labels: Mapping[str, str]
     counts: Mapping[int, int]
     """Node slot -> number of workloads."""
-    rules: Neighbours = Neighbours()
+    rules: PodAffinityRules = PodAffinityRules()
 
-    def marks(self) -> list[Hashable]:
+    def index_keys(self) -> list[Hashable]:
         """Return the group's index keys: its labels, `HAS_RULES` and one `anti_affinity_key` per term."""
-        if self.rules == NO_NEIGHBOURS:
+        if self.rules == NO_POD_AFFINITY:
             return [*self.labels.items()]
-        terms = (term.label_selector for term in self.rules.apart)
-        return [*self.labels.items(), RULED, *dict.fromkeys(against(label_of(selector)) for selector in terms)]
+        terms = (term.label_selector for term in self.rules.required_anti)
+        return [
+            *self.labels.items(),
+            HAS_RULES,
+            *dict.fromkeys(anti_affinity_key(required_label(selector)) for selector in terms),
+        ]
 
 
-def label_of(selector: LabelSelector | None) -> tuple[str, str] | None:
+def required_label(selector: LabelSelector | None) -> tuple[str, str] | None:
     """Return a label that every selected workload must have, if there is one."""
     rows = () if selector is None else selector.requirements()
     return next(((row.key, row.values[0]) for row in rows if row.operator == "In" and len(row.values) == 1), None)
 
 
-def against(label: tuple[str, str] | None) -> Hashable:
+def anti_affinity_key(label: tuple[str, str] | None) -> Hashable:
     """Return the index key of groups with anti-affinity to `label`. None stands for selectors without a fixed label."""
     return "against", label
 
 
-Weigh = Callable[[Group], int]
+Weigh = Callable[[WorkloadGroup], int]
 """Returns the weight of each workload of a group. 0 means that the group is not counted."""
 
 
-class Question(Struct, frozen=True):
+class CountQuery(Struct, frozen=True):
     """Describes which workloads a rule counts."""
 
     name: Hashable
     """The cache key. It may contain `id(subject)`."""
-    about: object
+    subject: object
     """Kept alive as long as the counter, so that its `id` is not reused."""
     weigh: Weigh
-    among: Sequence[Hashable] | None = None
+    index_keys: Sequence[Hashable] | None = None
     """Only groups with one of these index keys can count. None means any group."""
 
 
-class Tally:
+class DomainCounter:
     """The result of a `CountQuery`: weighted workloads by domain."""
 
-    def __init__(self, question: Question, place: Int64s, counted: Flags | None) -> None:
-        self.question = question
-        self.place = place
-        domains = int(place.max(initial=-1)) + 1
+    def __init__(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> None:
+        self.query = query
+        self.domain_of = domain_of
+        domains = int(domain_of.max(initial=-1)) + 1
         self.sums = np.zeros(domains + 1, dtype=np.int64)
         """By domain. The extra last entry is always 0 and is indexed by the -1 of nodes without a domain."""
-        inside = place if counted is None else place[counted]
+        inside = domain_of if counted is None else domain_of[counted]
         self.present = np.flatnonzero(np.bincount(inside[inside >= 0], minlength=domains))
         """Domains with at least one eligible node."""
         self._counted = counted
@@ -122,8 +126,8 @@ class Tally:
     def domain(self, slot: int) -> int:
         """Return the domain in which a node's workloads count, or -1."""
         # A node that is newer than the counter invalidates the topology, and the counter with it.
-        if slot < len(self.place) and (self._counted is None or self._counted.item(slot)):
-            return self.place.item(slot)
+        if slot < len(self.domain_of) and (self._counted is None or self._counted.item(slot)):
+            return self.domain_of.item(slot)
         return -1
 
     def add(self, slot: int, weight: int) -> None:
@@ -133,41 +137,41 @@ class Tally:
             self.sums[domain] += weight
 
 
-class Others(Protocol):
+class ExtraWorkloads(Protocol):
     """Workloads that only one planner counts (`AssumedWorkloads`)."""
 
-    def beside(self, tally: Tally) -> Int64s:
+    def sums_with(self, counter: DomainCounter) -> Int64s:
         """Return a counter's sums including these workloads."""
         ...
 
 
-class Crowd:
+class WorkloadIndex:
     """All workload groups, and the counters that rules have requested.
 
     Attributes:
         generation: Changes whenever jobs may count towards different counters than before.
     """
 
-    def __init__(self, groups: Mapping[str, Group] | None = None) -> None:
-        self._groups: dict[str, Group] = {}
-        self._having: dict[Hashable, dict[str, None]] = {}
+    def __init__(self, groups: Mapping[str, WorkloadGroup] | None = None) -> None:
+        self._groups: dict[str, WorkloadGroup] = {}
+        self._jobs_by_key: dict[Hashable, dict[str, None]] = {}
         """Index key -> jobs."""
-        self._apart: dict[str, int] = {}
+        self._anti_affinity_terms: dict[str, int] = {}
         """Topology key -> number of anti-affinity terms that use it."""
-        self._guests: dict[str, dict[int, int]] = {}
+        self._hypothetical: dict[str, dict[int, int]] = {}
         """Hypothetical workloads, which the groups do not count: job -> slot -> number."""
-        self._tallies: dict[Hashable, Tally] = {}
+        self._counters: dict[Hashable, DomainCounter] = {}
         self._cells = 0
-        self._concerns: dict[str, list[tuple[Tally, int]]] = {}
+        self._counters_by_job: dict[str, list[tuple[DomainCounter, int]]] = {}
         """Job -> (counter, weight) for each counter that its workloads count in."""
-        self._asking: dict[Hashable, list[Tally]] = {}
+        self._counters_by_key: dict[Hashable, list[DomainCounter]] = {}
         """Index key -> the counters restricted to it. Unrestricted counters are under None."""
-        self._others: Others | None = None
-        self.era = 0
+        self._others: ExtraWorkloads | None = None
+        self.generation = 0
         for job, group in (groups or {}).items():
             self.put(job, group)
 
-    def put(self, job: str, group: Group) -> None:
+    def put(self, job: str, group: WorkloadGroup) -> None:
         """Add or replace a job's group. The caller keeps the group's counts up to date."""
         old = self._groups.get(job)
         if old is not None and (old.namespace, old.labels, old.rules) == (group.namespace, group.labels, group.rules):
@@ -175,62 +179,62 @@ class Crowd:
             return
         if old is not None:
             if old.counts:
-                self._forget()
+                self._drop_counters()
             self.drop(job)
         self._groups[job] = group
-        for mark in group.marks():
-            self._having.setdefault(mark, {})[job] = None
-        for term in group.rules.apart:
-            self._apart[term.topology_key] = self._apart.get(term.topology_key, 0) + 1
+        for key in group.index_keys():
+            self._jobs_by_key.setdefault(key, {})[job] = None
+        for term in group.rules.required_anti:
+            self._anti_affinity_terms[term.topology_key] = self._anti_affinity_terms.get(term.topology_key, 0) + 1
 
     def drop(self, job: str) -> None:
         """Remove a group that has no workloads left."""
         group = self._groups.pop(job, None)
-        self._concerns.pop(job, None)
-        self.era += 1
-        for mark in () if group is None else group.marks():
-            del self._having[mark][job]
-            if not self._having[mark]:
-                del self._having[mark]
-        for term in () if group is None else group.rules.apart:
-            self._apart[term.topology_key] -= 1
-            if not self._apart[term.topology_key]:
-                del self._apart[term.topology_key]
+        self._counters_by_job.pop(job, None)
+        self.generation += 1
+        for key in () if group is None else group.index_keys():
+            del self._jobs_by_key[key][job]
+            if not self._jobs_by_key[key]:
+                del self._jobs_by_key[key]
+        for term in () if group is None else group.rules.required_anti:
+            self._anti_affinity_terms[term.topology_key] -= 1
+            if not self._anti_affinity_terms[term.topology_key]:
+                del self._anti_affinity_terms[term.topology_key]
 
-    def apart_keys(self) -> list[str]:
+    def anti_affinity_topologies(self) -> list[str]:
         """Return the topology keys used by any anti-affinity term."""
-        return list(self._apart)
+        return list(self._anti_affinity_terms)
 
-    def knows(self, job: str) -> bool:
+    def has_group(self, job: str) -> bool:
         """Return whether the job has a group."""
         return job in self._groups
 
-    def ruled(self) -> Iterable[Group]:
+    def groups_with_rules(self) -> Iterable[WorkloadGroup]:
         """Return the groups that have pod affinity rules."""
-        return (self._groups[job] for job in self._having.get(RULED, ()))
+        return (self._groups[job] for job in self._jobs_by_key.get(HAS_RULES, ()))
 
-    def grew(self, job: str, slot: int, number: int = 1) -> None:
+    def record_change(self, job: str, slot: int, number: int = 1) -> None:
         """Update the counters after a group's own count on a node changed by `number`."""
-        if self._tallies:
-            for tally, weight in self.concerns(job):
-                tally.add(slot, number * weight)
+        if self._counters:
+            for counter, weight in self.counters_of(job):
+                counter.add(slot, number * weight)
 
-    def concerns(self, job: str) -> Sequence[tuple[Tally, int]]:
+    def counters_of(self, job: str) -> Sequence[tuple[DomainCounter, int]]:
         """Return (counter, weight) for each counter that the job's workloads count in."""
-        concerns = self._concerns.get(job)
-        if concerns is None:
+        counters = self._counters_by_job.get(job)
+        if counters is None:
             if job not in self._groups:
                 return ()
-            concerns = self._concerns[job] = self._concerning(self._groups[job])
-        return concerns
+            counters = self._counters_by_job[job] = self._find_counters(self._groups[job])
+        return counters
 
-    def weight(self, tally: Tally, job: str) -> int:
+    def weight(self, counter: DomainCounter, job: str) -> int:
         """Return the weight of each of the job's workloads in a counter."""
         group = self._groups.get(job)
-        return 0 if group is None else tally.question.weigh(group)
+        return 0 if group is None else counter.query.weigh(group)
 
     @contextmanager
-    def beside(self, others: Others | None) -> Iterator[None]:
+    def assuming(self, others: ExtraWorkloads | None) -> Iterator[None]:
         """Count these assumed workloads, and no other assumed ones, inside the context."""
         before, self._others = self._others, others
         try:
@@ -238,19 +242,19 @@ class Crowd:
         finally:
             self._others = before
 
-    def sums(self, tally: Tally) -> Int64s:
+    def sums(self, counter: DomainCounter) -> Int64s:
         """Return a counter's sums by domain. The array is read-only and its last entry is 0."""
-        return tally.sums if self._others is None else self._others.beside(tally)
+        return counter.sums if self._others is None else self._others.sums_with(counter)
 
     def add(self, job: str, slot: int, number: int = 1) -> None:
         """Count hypothetical workloads of a job on a node. `number` may be negative."""
-        guests = self._guests.setdefault(job, {})
-        guests[slot] = guests.get(slot, 0) + number
-        if not guests[slot]:
-            del guests[slot]
-            if not guests:
-                del self._guests[job]
-        self.grew(job, slot, number)
+        hypothetical = self._hypothetical.setdefault(job, {})
+        hypothetical[slot] = hypothetical.get(slot, 0) + number
+        if not hypothetical[slot]:
+            del hypothetical[slot]
+            if not hypothetical:
+                del self._hypothetical[job]
+        self.record_change(job, slot, number)
 
     @contextmanager
     def without(self, job: str, slot: int) -> Iterator[None]:
@@ -261,7 +265,9 @@ class Crowd:
         finally:
             self.add(job, slot)
 
-    def tally(self, question: Question, place: Int64s, counted: Callable[[], Flags] | None = None) -> Tally:
+    def get_counter(
+        self, query: CountQuery, domain_of: Int64s, counted: Callable[[], Mask] | None = None
+    ) -> DomainCounter:
         """Return the counter for a query, computing it if necessary.
 
         Args:
@@ -269,90 +275,94 @@ class Crowd:
             domain_of: The domain of each node, or -1. Must be the same array until a node changes its domain.
             counted: Returns the eligible nodes. Called at most once.
         """
-        found = self.known(question.name, place)
+        found = self.cached_counter(query.name, domain_of)
         if found is None:
-            if question.name in self._tallies:
-                self._forget()
-            found = self._counted(question, place, None if counted is None else counted())
+            if query.name in self._counters:
+                self._drop_counters()
+            found = self._build_counter(query, domain_of, None if counted is None else counted())
         return found
 
-    def known(self, name: Hashable, place: Int64s) -> Tally | None:
+    def cached_counter(self, name: Hashable, domain_of: Int64s) -> DomainCounter | None:
         """Return the cached counter with this name, unless a node has changed its domain since."""
-        found = self._tallies.get(name)
-        return found if found is not None and found.place is place else None
+        found = self._counters.get(name)
+        return found if found is not None and found.domain_of is domain_of else None
 
-    def _counted(self, question: Question, place: Int64s, counted: Flags | None) -> Tally:
-        tally = Tally(question, place, counted)
-        if self._cells + len(tally.sums) > CELLS_MAX:
-            self._forget()
-        self._cells += len(tally.sums)
-        self._tallies[question.name] = tally
-        for mark in dict.fromkeys([None] if question.among is None else question.among):
-            self._asking.setdefault(mark, []).append(tally)
-        for job in self._among(question):
-            weight = question.weigh(self._groups[job])
+    def _build_counter(self, query: CountQuery, domain_of: Int64s, counted: Mask | None) -> DomainCounter:
+        counter = DomainCounter(query, domain_of, counted)
+        if self._cells + len(counter.sums) > CELLS_MAX:
+            self._drop_counters()
+        self._cells += len(counter.sums)
+        self._counters[query.name] = counter
+        for key in dict.fromkeys([None] if query.index_keys is None else query.index_keys):
+            self._counters_by_key.setdefault(key, []).append(counter)
+        for job in self._candidate_jobs(query):
+            weight = query.weigh(self._groups[job])
             if weight:
-                for counts in (self._groups[job].counts, self._guests.get(job, {})):
+                for counts in (self._groups[job].counts, self._hypothetical.get(job, {})):
                     for slot, number in counts.items():
-                        tally.add(slot, weight * number)
-                if job in self._concerns:
-                    self._concerns[job].append((tally, weight))
-        return tally
+                        counter.add(slot, weight * number)
+                if job in self._counters_by_job:
+                    self._counters_by_job[job].append((counter, weight))
+        return counter
 
-    def _among(self, question: Question) -> Iterable[str]:
+    def _candidate_jobs(self, query: CountQuery) -> Iterable[str]:
         """Return the jobs whose workloads may count."""
-        marks = question.among
-        return self._groups if marks is None else {job: None for mark in marks for job in self._having.get(mark, ())}
+        keys = query.index_keys
+        return self._groups if keys is None else {job: None for key in keys for job in self._jobs_by_key.get(key, ())}
 
-    def counted(self, tally: Tally) -> Iterator[tuple[str, int]]:
+    def counted_jobs(self, counter: DomainCounter) -> Iterator[tuple[str, int]]:
         """Yield (job, weight) for each job that counts in a counter."""
-        for job in self._among(tally.question):
-            for other, weight in self.concerns(job):
-                if other is tally:
+        for job in self._candidate_jobs(counter.query):
+            for other, weight in self.counters_of(job):
+                if other is counter:
                     yield job, weight
 
-    def _concerning(self, group: Group) -> list[tuple[Tally, int]]:
-        asked = {id(tally): tally for mark in (None, *group.marks()) for tally in self._asking.get(mark, ())}
-        return [(tally, weight) for tally in asked.values() if (weight := tally.question.weigh(group))]
+    def _find_counters(self, group: WorkloadGroup) -> list[tuple[DomainCounter, int]]:
+        candidates = {
+            id(counter): counter
+            for key in (None, *group.index_keys())
+            for counter in self._counters_by_key.get(key, ())
+        }
+        return [(counter, weight) for counter in candidates.values() if (weight := counter.query.weigh(group))]
 
     def reset(self) -> None:
         """Drop cached counters and hypothetical workloads, which an exception may have left half updated."""
-        self._guests.clear()
-        self._forget()
+        self._hypothetical.clear()
+        self._drop_counters()
 
-    def _forget(self) -> None:
-        self._tallies.clear()
-        self._asking.clear()
-        self._concerns.clear()
+    def _drop_counters(self) -> None:
+        self._counters.clear()
+        self._counters_by_key.clear()
+        self._counters_by_job.clear()
         self._cells = 0
-        self.era += 1
+        self.generation += 1
 
 
-class Sieve(Struct, frozen=True):
+class DomainFilter(Struct, frozen=True):
     """The topology domains that a rule allows."""
 
-    place: Int64s
+    domain_of: Int64s
     """The domain of each node, or -1."""
-    passes: Flags
+    passes: Mask
     """By domain, with an extra last entry for nodes without a domain."""
-    tally: Tally | None = None
+    counter: DomainCounter | None = None
     """The counter that exceeds `limit` in rejected domains. None if the rule is not an upper limit."""
-    most: int = 0
+    limit: int = 0
     """The highest count that passes."""
 
-    def everywhere(self) -> Flags:
+    def node_mask(self) -> Mask:
         """Return the nodes that pass."""
-        flags: Flags = self.passes[self.place]
-        return flags
+        mask: Mask = self.passes[self.domain_of]
+        return mask
 
     def admits(self, slot: int) -> bool:
         """Return whether one node passes."""
-        return self.passes.item(self.place.item(slot))
+        return self.passes.item(self.domain_of.item(slot))
 
 
-def passing(sieves: Sequence[Sieve], count: int) -> Flags:
+def combined_mask(domain_filters: Sequence[DomainFilter], count: int) -> Mask:
     """Return the nodes that pass all filters."""
-    flags = np.ones(count, dtype=bool)
-    for sieve in sieves:
-        flags &= sieve.everywhere()
-    return flags
+    mask = np.ones(count, dtype=bool)
+    for domain_filter in domain_filters:
+        mask &= domain_filter.node_mask()
+    return mask

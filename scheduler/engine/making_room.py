@@ -19,62 +19,62 @@ import numpy as np
 from msgspec import Struct
 
 from scheduler.engine import filters, gpus, preemption, scores
-from scheduler.engine.between import crosses
-from scheduler.engine.groups import Sieve, passing
-from scheduler.engine.holders import Holders
+from scheduler.engine.between import has_workload_rules
+from scheduler.engine.groups import DomainFilter, combined_mask
+from scheduler.engine.holders import PortAndGpuHolders
 from scheduler.engine.preemption import Budget, Running
-from scheduler.engine.scores import LEAST
-from scheduler.engine.selectors import Flags, Int64s
-from scheduler.engine.table import Table
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.scores import FIT_THRESHOLD
+from scheduler.engine.selectors import Mask, Int64s
+from scheduler.engine.table import ScoreTable
+from scheduler.engine.world import PlacementRequest, ClusterView
 from scheduler.model import GpuShare, Requirement
 
 if TYPE_CHECKING:
-    from scheduler.state.budgets import Held
+    from scheduler.state.budgets import ProtectedAttempts
     from scheduler.state.jobs import JobRecord, JobTable
-    from scheduler.state.state import State
+    from scheduler.state.state import FSM
 
-LOOKED_AT: Final = 4
+CANDIDATE_NODES: Final = 4
 """The number of nodes on which victims are computed."""
-APART_LOOKED_AT: Final = 16
+CONSTRAINT_CANDIDATE_NODES: Final = 16
 """The same for affinity and spread conflicts, where nodes cannot be ranked beforehand."""
-JOB: Final = "skerry/job"
+JOB_LABEL: Final = "skerry/job"
 
 
-class Taken(Struct, frozen=True):
+class AttemptUsage(Struct, frozen=True):
     """The resources that one attempt holds on its node."""
 
     amounts: Sequence[int]
     gpus: GpuShare | None
 
 
-class Company:
+class ConstraintTrial:
     """Evaluate affinity and spread on one node while some of its workloads are hypothetically removed."""
 
-    def __init__(self, world: World, request: PlacementRequest, slot: int, running: Sequence[Running]) -> None:
-        assert world.crowd is not None, "some job has such rules"
+    def __init__(self, view: ClusterView, request: PlacementRequest, slot: int, running: Sequence[Running]) -> None:
+        assert view.workloads is not None, "some job has such rules"
         self.running = running
-        self._world, self._crowd = world, world.crowd
+        self._view, self._workloads = view, view.workloads
         self._request = request
         self._slot = slot
-        self._away: dict[str, int] = {}
+        self._removed: dict[str, int] = {}
 
-    def leave(self, job: str, number: int = 1) -> None:
+    def remove(self, job: str, number: int = 1) -> None:
         """Remove `number` workloads of a job, or restore them if it is negative."""
-        self._away[job] = self._away.get(job, 0) + number
-        self._crowd.add(job, self._slot, -number)
+        self._removed[job] = self._removed.get(job, 0) + number
+        self._workloads.add(job, self._slot, -number)
 
     def admits(self) -> bool:
         """Return whether the request is now allowed on the node."""
-        return filters.is_welcome(self._world, self._request, self._slot)
+        return filters.passes_workload_filters(self._view, self._request, self._slot)
 
-    def return_all(self) -> None:
+    def restore_all(self) -> None:
         """Restore all removed workloads."""
-        for job, number in list(self._away.items()):
-            self.leave(job, -number)
+        for job, number in list(self._removed.items()):
+            self.remove(job, -number)
 
 
-class Spare:
+class CapacityTrial:
     """The free capacity of one node while victims are removed and restored. Implements `TrialNode`.
 
     Args:
@@ -86,10 +86,10 @@ class Spare:
     """
 
     def __init__(
-        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int, taken: Sequence[Taken],
-        company: Company | None = None,
+        self, left: Sequence[int], need: Sequence[int], devices: Int64s | None, gpus: int, taken: Sequence[AttemptUsage],
+        constraints: ConstraintTrial | None = None,
     ) -> None:  # fmt: skip
-        self._company = company
+        self._constraints = constraints
         self._left = list(left)
         self._need = need
         self._devices = devices
@@ -104,38 +104,38 @@ class Spare:
         for want, left in zip(self._need, self._left, strict=True):
             if want and count * want > left:
                 return False
-        if self._devices is not None and gpus.times(self._devices, self._gpus, count) < count:
+        if self._devices is not None and gpus.fit_count(self._devices, self._gpus, count) < count:
             return False
-        return self._company is None or self._company.admits()
+        return self._constraints is None or self._constraints.admits()
 
-    def most(self, count: int) -> int:
+    def fit_count(self, count: int) -> int:
         """Return how many allocations fit now, up to `count`."""
-        most = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
-        most = min(count, max(0, most))
-        return most if self._devices is None else gpus.times(self._devices, self._gpus, most)
+        limit = min((left // want for want, left in zip(self._need, self._left, strict=True) if want), default=count)
+        limit = min(count, max(0, limit))
+        return limit if self._devices is None else gpus.fit_count(self._devices, self._gpus, limit)
 
-    def take(self, each: int) -> None:
+    def remove(self, each: int) -> None:
         """Remove a workload."""
         taken = self._taken[each]
         self._left = list(map(add, self._left, taken.amounts))
-        self._give_back(taken.gpus, 1)
-        if self._company is not None:
-            self._company.leave(self._company.running[each].name)
+        self._release_gpus(taken.gpus, 1)
+        if self._constraints is not None:
+            self._constraints.remove(self._constraints.running[each].name)
 
-    def put_back(self, each: int) -> None:
+    def restore(self, each: int) -> None:
         """Restore a workload."""
         taken = self._taken[each]
         self._left = list(map(sub, self._left, taken.amounts))
-        self._give_back(taken.gpus, -1)
-        if self._company is not None:
-            self._company.leave(self._company.running[each].name, -1)
+        self._release_gpus(taken.gpus, -1)
+        if self._constraints is not None:
+            self._constraints.remove(self._constraints.running[each].name, -1)
 
-    def _give_back(self, held: GpuShare | None, sign: int) -> None:
-        if self._devices is not None and held is not None:
-            self._devices[list(held.devices)] += sign * held.thousandths
+    def _release_gpus(self, gpu_share: GpuShare | None, sign: int) -> None:
+        if self._devices is not None and gpu_share is not None:
+            self._devices[list(gpu_share.devices)] += sign * gpu_share.thousandths
 
 
-class Made(Struct, frozen=True):
+class Preemption(Struct, frozen=True):
     """The node to nominate, the rows of the attempts that must exit first, and how many allocations then fit."""
 
     slot: int
@@ -143,16 +143,16 @@ class Made(Struct, frozen=True):
     count: int
 
 
-def make_room(
-    state: State,
-    table: Table,
+def find_preemption(
+    state: FSM,
+    table: ScoreTable,
     job: JobRecord,
     request: PlacementRequest,
-    going: Collection[int],
-    held: Held | None,
-    most: int = 1,
-    within: Sequence[Sieve] = (),
-) -> Made | None:
+    stopping: Collection[int],
+    protected: ProtectedAttempts | None,
+    limit: int = 1,
+    within: Sequence[DomainFilter] = (),
+) -> Preemption | None:
     """Find the least harmful preemption for one allocation of a job. Return None if there is none.
 
     Args:
@@ -166,109 +166,117 @@ def make_room(
         within: Additional filters for the node.
     """
     best = None
-    for up_to, slots in _worth_a_look(state, table, job.spec.priority, request, held, within):
-        closer = _Closer(state, table, up_to + 1, going, request)
-        looks = [closer.look(slot) for slot in slots]
-        best = preemption.best([look for look in looks if look and closer.is_admitted(look)], closer.running)
+    for up_to, slots in _shortlist(state, table, job.spec.priority, request, protected, within):
+        search = _VictimSearch(state, table, up_to + 1, stopping, request)
+        candidates = [search.evaluate(slot) for slot in slots]
+        best = preemption.best_candidate(
+            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
+        )
         if best is not None and not best.violations:
             break
-    if best is None and table.world.crowd is not None:
-        closer = _Closer(state, table, job.spec.priority, going, request)
-        slots = _kept_out(state, table, job.spec.priority, request, held)
-        slots = [slot for slot in slots if all(sieve.admits(slot) for sieve in within)]
-        looks = [closer.look_at_company(slot) for slot in slots]
-        best = preemption.best([look for look in looks if look and closer.is_admitted(look)], closer.running)
+    if best is None and table.view.workloads is not None:
+        search = _VictimSearch(state, table, job.spec.priority, stopping, request)
+        slots = _constraint_shortlist(state, table, job.spec.priority, request, protected)
+        slots = [slot for slot in slots if all(domain_filter.admits(slot) for domain_filter in within)]
+        candidates = [search.evaluate_with_constraints(slot) for slot in slots]
+        best = preemption.best_candidate(
+            [candidate for candidate in candidates if candidate and search.is_admitted(candidate)], search.running
+        )
     if best is None:
         return None
-    if most > 1 and not request.ports and not crosses(request.rules):
-        crowded = table.world.crowd is not None
-        more = closer.look_at_company(best.slot, most) if crowded else closer.look(best.slot, most)
+    if limit > 1 and not request.ports and not has_workload_rules(request.rules):
+        has_rules = table.view.workloads is not None
+        more = search.evaluate_with_constraints(best.slot, limit) if has_rules else search.evaluate(best.slot, limit)
         if more is not None and more.violations <= best.violations:
-            return Made(best.slot, closer.leaving(more), closer.count)
-    return Made(best.slot, closer.leaving(best), 1)
+            return Preemption(best.slot, search.leaving(more), search.count)
+    return Preemption(best.slot, search.leaving(best), 1)
 
 
-def lacks_room(state: State, table: Table, priority: int, request: PlacementRequest) -> bool:
+def lacks_capacity(state: FSM, table: ScoreTable, priority: int, request: PlacementRequest) -> bool:
     """Return whether the request fits on no eligible node, even with all lower priorities preempted."""
-    ledger, admits = table.ledger, _open(table, request)
-    levels = list(state.books.nodes.levels.below(priority, len(admits)))
-    freed = levels[-1][1] if levels else np.zeros(len(ledger.left), dtype=np.int64)
-    return not np.count_nonzero(_with_room(admits, ledger.left, freed, table.kind(request).need))
+    cache, admits = table.cache, _eligible_nodes(table, request)
+    levels = list(state.store.nodes.by_priority.below(priority, len(admits)))
+    freed = levels[-1][1] if levels else np.zeros(len(cache.left), dtype=np.int64)
+    return not np.count_nonzero(_with_capacity(admits, cache.left, freed, table.row_for(request).need))
 
 
-class _Closer:
+class _VictimSearch:
     """Compute the victims on one candidate node after another."""
 
     def __init__(
-        self, state: State, table: Table, priority: int, going: Collection[int], request: PlacementRequest
+        self, state: FSM, table: ScoreTable, priority: int, stopping: Collection[int], request: PlacementRequest
     ) -> None:
         self._state = state
-        self._world = table.world
-        self._ledger = table.ledger
+        self._view = table.view
+        self._cache = table.cache
         self._priority = priority
-        self._going = going
+        self._stopping = stopping
         self._request = request
         self._ports = request.ports
         self._gpus = request.gpu_thousandths
         self._need = (*request.need, *[1 for _ in request.ports])
         self._rows: list[int] = []
-        self._taken: list[Taken] = []
+        self._taken: list[AttemptUsage] = []
         self._ending: dict[int, list[int]] = {}
         """By node, the rows of the attempts that are stopping anyway."""
         self.running: list[Running] = []
         self.count = 1
         """The number of allocations that fit on the last node evaluated."""
 
-    def look_at_company(self, slot: int, most: int = 1) -> preemption.Candidate | None:
+    def evaluate_with_constraints(self, slot: int, limit: int = 1) -> preemption.Candidate | None:
         """Like `evaluate`, but also satisfy affinity and spread rules."""
-        company = Company(self._world, self._request, slot, self.running)
+        constraints = ConstraintTrial(self._view, self._request, slot, self.running)
         try:
-            return self.look(slot, most, company)
+            return self.evaluate(slot, limit, constraints)
         finally:
-            company.return_all()
+            constraints.restore_all()
 
-    def look(self, slot: int, most: int = 1, company: Company | None = None) -> preemption.Candidate | None:
+    def evaluate(
+        self, slot: int, limit: int = 1, constraints: ConstraintTrial | None = None
+    ) -> preemption.Candidate | None:
         """Return the fewest victims on a node that let as many allocations as possible fit, up to `limit`."""
-        books, attempts = self._state.books, self._state.books.attempts
-        there: list[int] = []
+        store, attempts = self._state.store, self._state.store.attempts
+        lower: list[int] = []
         ending = self._ending[slot] = list[int]()
-        left = self._ledger.left[:, slot].tolist() + [
-            int(slot not in books.nodes.port_holders.get(port, ())) for port in self._ports
+        left = self._cache.left[:, slot].tolist() + [
+            int(slot not in store.nodes.port_holders.get(port, ())) for port in self._ports
         ]
-        rows = sorted(books.nodes.rows[slot])
-        stops, priorities = attempts.stop_index.few(rows), attempts.priority.few(rows)
+        rows = sorted(store.nodes.rows[slot])
+        stops, priorities = attempts.stop_index.values_at(rows), attempts.priority.values_at(rows)
         for row, stop_index, priority in zip(rows, stops, priorities, strict=True):
-            if stop_index > 0 or row in self._going:
+            if stop_index > 0 or row in self._stopping:
                 ending.append(row)
-                left = list(map(add, left, self._has(row).amounts))
-                if company is not None:
-                    company.leave(books.job_of(row).id)
+                left = list(map(add, left, self._usage_of(row).amounts))
+                if constraints is not None:
+                    constraints.remove(store.job_of(row).id)
             elif priority < self._priority:
-                job = books.job_of(row)
-                there.append(len(self._rows))
+                job = store.job_of(row)
+                lower.append(len(self._rows))
                 self._rows.append(row)
-                self._taken.append(self._has(row))
-                self.running.append(Running(job.id, job.namespace, {JOB: job.name}, priority, attempts.placed_ms[row]))
-        leaving = [held for row in ending if (held := attempts.gpus.get(row)) is not None]
-        devices = self._ledger.devices(slot, leaving) if self._gpus else None
-        spare = Spare(left, self._need, devices, self._gpus, self._taken, company)
-        if most > 1:
-            for each in there:
-                spare.take(each)
-            self.count = spare.count = max(1, spare.most(most))
-            for each in there:
-                spare.put_back(each)
-        if spare.fits():
+                self._taken.append(self._usage_of(row))
+                self.running.append(
+                    Running(job.id, job.namespace, {JOB_LABEL: job.name}, priority, attempts.placed_ms[row])
+                )
+        leaving = [gpu_share for row in ending if (gpu_share := attempts.gpus.get(row)) is not None]
+        devices = self._cache.devices(slot, leaving) if self._gpus else None
+        trial = CapacityTrial(left, self._need, devices, self._gpus, self._taken, constraints)
+        if limit > 1:
+            for each in lower:
+                trial.remove(each)
+            self.count = trial.count = max(1, trial.fit_count(limit))
+            for each in lower:
+                trial.restore(each)
+        if trial.fits():
             return preemption.Candidate(slot, (), 0)
-        free = self._free_to_go(there, spare)
-        return preemption.victims_on(slot, free, self.running, self._priority, self._budgets(free), spare)
+        free = self._preemptible(lower, trial)
+        return preemption.select_victims(slot, free, self.running, self._priority, self._budgets(free), trial)
 
-    def _has(self, row: int) -> Taken:
-        books, attempts = self._state.books, self._state.books.attempts
-        amounts = books.nodes.vector(attempts.need(row))
+    def _usage_of(self, row: int) -> AttemptUsage:
+        store, attempts = self._state.store, self._state.store.attempts
+        amounts = store.nodes.vector(attempts.need(row))
         if self._ports:
             amounts += tuple([int(port in attempts.ports.get(row, ())) for port in self._ports])
-        return Taken(amounts, attempts.gpus.get(row))
+        return AttemptUsage(amounts, attempts.gpus.get(row))
 
     def leaving(self, candidate: preemption.Candidate) -> list[int]:
         """Return the rows of the attempts that must exit before the allocation fits."""
@@ -280,145 +288,158 @@ class _Closer:
         Otherwise a job could preempt the workloads that it needs to be near, and again each time they return. Nominated
         allocations do not satisfy affinity yet.
         """
-        if not crosses(self._request.rules):
+        if not has_workload_rules(self._request.rules):
             return True
-        books, slot, attempts = self._state.books, candidate.slot, self._state.books.attempts
-        nominated = [row for each in books.nominations.slots() for row in books.nodes.rows[each]]
-        leave = [*self.leaving(candidate), *self._going, *(row for row in nominated if attempts.stop_index[row])]
-        with books.jobs.crowd.beside(None), ExitStack() as gone:
+        store, slot, attempts = self._state.store, candidate.slot, self._state.store.attempts
+        nominated = [row for each in store.nominations.slots() for row in store.nodes.rows[each]]
+        leave = [*self.leaving(candidate), *self._stopping, *(row for row in nominated if attempts.stop_index[row])]
+        with store.jobs.workloads.assuming(None), ExitStack() as gone:
             for row in dict.fromkeys(leave):
-                gone.enter_context(books.jobs.crowd.without(books.job_of(row).id, attempts.node[row]))
-            return filters.is_welcome(self._world, self._request, slot)
+                gone.enter_context(store.jobs.workloads.without(store.job_of(row).id, attempts.node[row]))
+            return filters.passes_workload_filters(self._view, self._request, slot)
 
-    def _free_to_go(self, there: Sequence[int], spare: Spare) -> Sequence[int]:
+    def _preemptible(self, lower: Sequence[int], trial: CapacityTrial) -> Sequence[int]:
         """Return the candidates without those that disruption budgets protect, or none if a budget would be exceeded.
 
         Of each job, the most important attempts that can stay are protected. The choice matters with shared GPUs.
         """
-        budgets, jobs = self._state.books.budgets, self._state.books.jobs
-        guarded = budgets.taken_from([self._rows[each] for each in there])
+        budgets, jobs = self._state.store.budgets, self._state.store.jobs
+        guarded = budgets.charged_rows([self._rows[each] for each in lower])
         if not guarded:
-            return there
-        leaving, held = budgets.taken_from(self._going), dict[int, None]()
-        for each in there:
-            spare.take(each)
+            return lower
+        leaving, protected = budgets.charged_rows(self._stopping), dict[int, None]()
+        for each in lower:
+            trial.remove(each)
         for number, rows in guarded.items():
-            allowed = max(0, budgets.standing(jobs.by_number[number]).spare - len(leaving.get(number, ())))
+            allowed = max(0, budgets.status(jobs.by_number[number]).allowed - len(leaving.get(number, ())))
             stay = len(rows) - allowed
-            ours = [each for each in there if self._rows[each] in rows]
+            ours = [each for each in lower if self._rows[each] in rows]
             for each in sorted(ours, key=lambda each: preemption.importance(self.running[each])):
                 if stay > 0:
-                    spare.put_back(each)
-                    if spare.fits():
-                        held[each], stay = None, stay - 1
+                    trial.restore(each)
+                    if trial.fits():
+                        protected[each], stay = None, stay - 1
                     else:
-                        spare.take(each)
+                        trial.remove(each)
             if stay > 0:
                 return ()
-        free = [each for each in there if each not in held]
+        free = [each for each in lower if each not in protected]
         for each in free:
-            spare.put_back(each)
+            trial.restore(each)
         return free
 
-    def _budgets(self, there: Sequence[int]) -> list[Budget]:
+    def _budgets(self, lower: Sequence[int]) -> list[Budget]:
         """Return soft budgets from the jobs' `maxUnavailable`, for those jobs whose candidates could exceed it."""
         budgets, counts = list[Budget](), dict[str, int]()
-        for each in there:
+        for each in lower:
             name = self.running[each].name
             counts[name] = counts.get(name, 0) + 1
         for name, count in counts.items():
-            job = self._state.books.jobs.by_id[name]
-            most = job.spec.update.unavailable_max
-            allowed = most - (job.replicas - min(job.live, job.replicas))
-            if most and allowed < count:
-                budgets.append(Budget(job.namespace, (Requirement(JOB, "In", (job.name,)),), allowed))
+            job = self._state.store.jobs.by_id[name]
+            limit = job.spec.update.unavailable_max
+            allowed = limit - (job.replicas - min(job.live, job.replicas))
+            if limit and allowed < count:
+                budgets.append(Budget(job.namespace, (Requirement(JOB_LABEL, "In", (job.name,)),), allowed))
         return budgets
 
 
-def _worth_a_look(
-    state: State, table: Table, priority: int, request: PlacementRequest, held: Held | None, within: Sequence[Sieve]
+def _shortlist(
+    state: FSM,
+    table: ScoreTable,
+    priority: int,
+    request: PlacementRequest,
+    protected: ProtectedAttempts | None,
+    within: Sequence[DomainFilter],
 ) -> Iterator[tuple[int, list[int]]]:
     """Yield (highest priority to preempt, the nodes closest to fitting), lowest priority first."""
-    ledger, kind, admits = table.ledger, table.kind(request), _open(table, request)
+    cache, kind, admits = table.cache, table.row_for(request), _eligible_nodes(table, request)
     if not np.count_nonzero(admits):
         return
     # Most resources are plentiful on every node and need no check.
-    scarce = [(resource, need) for resource, need in kind.need if ledger.left[resource].min() < need]
-    holders = Holders(state, request, held, len(admits))
-    for sieves in (within, *filters.between_workloads(table.world, request)):
-        admits &= passing(sieves, len(admits))
-    for level, freed in state.books.nodes.levels.below(priority, len(admits)):
-        helps = _with_room(admits, ledger.left, freed, scarce)
+    scarce = [(resource, need) for resource, need in kind.need if cache.left[resource].min() < need]
+    holders = PortAndGpuHolders(state, request, protected, len(admits))
+    for domain_filters in (within, *filters.workload_filters(table.view, request)):
+        admits &= combined_mask(domain_filters, len(admits))
+    for level, freed in state.store.nodes.by_priority.below(priority, len(admits)):
+        helps = _with_capacity(admits, cache.left, freed, scarce)
         if not np.count_nonzero(helps):  # the common case; the remaining checks cost more
             continue
-        if held is not None:
+        if protected is not None:
             freed = freed.copy()
-            for resource, amounts in enumerate(held.up_to(level, len(admits))):
+            for resource, amounts in enumerate(protected.up_to(level, len(admits))):
                 freed[resource] -= amounts
-            helps = _with_room(helps, ledger.left, freed, kind.need)
+            helps = _with_capacity(helps, cache.left, freed, kind.need)
         slots = np.flatnonzero(helps & holders.free_without(level))
         if len(slots):
-            lacking = np.zeros(len(slots), dtype=np.int64)
+            shortfall = np.zeros(len(slots), dtype=np.int64)
             for resource, need in scarce:
-                lacking += np.maximum(need - ledger.left[resource][slots], 0) * scores.UNIT // need
-            yield level, slots[_least(lacking)].tolist()
+                shortfall += np.maximum(need - cache.left[resource][slots], 0) * scores.UNIT // need
+            yield level, slots[_smallest(shortfall)].tolist()
 
 
-def _kept_out(state: State, table: Table, priority: int, request: PlacementRequest, held: Held | None) -> list[int]:
+def _constraint_shortlist(
+    state: FSM, table: ScoreTable, priority: int, request: PlacementRequest, protected: ProtectedAttempts | None
+) -> list[int]:
     """Return the nodes that affinity or spread rules reject only because of lower-priority workloads on them."""
-    sieves = [sieve for sieves in filters.between_workloads(table.world, request) for sieve in sieves]
-    if not sieves:
+    domain_filters = [
+        domain_filter
+        for domain_filters in filters.workload_filters(table.view, request)
+        for domain_filter in domain_filters
+    ]
+    if not domain_filters:
         return []
-    admits = _open(table, request)
-    admits &= ~passing(sieves, len(admits))
-    levels = list(state.books.nodes.levels.below(priority, len(admits))) if np.count_nonzero(admits) else []
+    admits = _eligible_nodes(table, request)
+    admits &= ~combined_mask(domain_filters, len(admits))
+    levels = list(state.store.nodes.by_priority.below(priority, len(admits))) if np.count_nonzero(admits) else []
     if not levels:
         return []
     level, freed = levels[-1]
-    helps = _with_room(admits & freed.any(axis=0), table.ledger.left, freed, table.kind(request).need)
-    for sieve in sieves:
+    helps = _with_capacity(admits & freed.any(axis=0), table.cache.left, freed, table.row_for(request).need)
+    for domain_filter in domain_filters:
         if not np.count_nonzero(helps):
             return []
-        helps = helps & passing_without(state.books.jobs, sieve, priority, held)
-    free = Holders(state, request, held, len(admits)).free_without(level)
-    slots: list[int] = np.flatnonzero(helps & free)[:APART_LOOKED_AT].tolist()
+        helps = helps & passing_without(state.store.jobs, domain_filter, priority, protected)
+    free = PortAndGpuHolders(state, request, protected, len(admits)).free_without(level)
+    slots: list[int] = np.flatnonzero(helps & free)[:CONSTRAINT_CANDIDATE_NODES].tolist()
     return slots
 
 
-def passing_without(jobs: JobTable, sieve: Sieve, priority: int, held: Held | None) -> Flags:
+def passing_without(
+    jobs: JobTable, domain_filter: DomainFilter, priority: int, protected: ProtectedAttempts | None
+) -> Mask:
     """Return the nodes that pass a filter once their own preemptible workloads are removed."""
-    passes, place = sieve.everywhere(), sieve.place
-    if sieve.tally is None or passes.all():
+    passes, domain_of = domain_filter.node_mask(), domain_filter.domain_of
+    if domain_filter.counter is None or passes.all():
         return passes
-    stays, goes = jobs.crowd.sums(sieve.tally)[place], [0] * len(place)
-    for job, weight in jobs.crowd.counted(sieve.tally):
+    stays, removable = jobs.workloads.sums(domain_filter.counter)[domain_of], [0] * len(domain_of)
+    for job, weight in jobs.workloads.counted_jobs(domain_filter.counter):
         record = jobs.by_id[job]
         if record.spec.priority < priority:
             for slot, number in record.group.counts.items():
-                goes[slot] += weight * number
-            if held is not None:
-                np.add.at(stays, held.nodes_of(record.number), weight)
-    return passes | ((place >= 0) & (stays - goes <= sieve.most))
+                removable[slot] += weight * number
+            if protected is not None:
+                np.add.at(stays, protected.nodes_of(record.number), weight)
+    return passes | ((domain_of >= 0) & (stays - removable <= domain_filter.limit))
 
 
-def _open(table: Table, request: PlacementRequest) -> Flags:
+def _eligible_nodes(table: ScoreTable, request: PlacementRequest) -> Mask:
     """Return the nodes that are feasible apart from their free capacity."""
-    admits = (table.kind(request).worth > LEAST) & (table.ledger.free > LEAST)
+    admits = (table.row_for(request).base > FIT_THRESHOLD) & (table.cache.free > FIT_THRESHOLD)
     if request.ports:
-        admits[[slot for port, slot in table.ledger.ports if port in request.ports]] = False
+        admits[[slot for port, slot in table.cache.ports if port in request.ports]] = False
     return admits
 
 
-def _least(lacking: Int64s) -> Int64s:
+def _smallest(shortfall: Int64s) -> Int64s:
     """Return the positions of `CANDIDATE_NODES` nodes with the smallest shortfalls."""
-    found = np.flatnonzero(lacking == lacking.min())
-    if len(found) < LOOKED_AT:
-        last = min(LOOKED_AT, len(lacking)) - 1
-        found = np.flatnonzero(lacking <= np.partition(lacking, last)[last])
-    return found[:LOOKED_AT]
+    found = np.flatnonzero(shortfall == shortfall.min())
+    if len(found) < CANDIDATE_NODES:
+        last = min(CANDIDATE_NODES, len(shortfall)) - 1
+        found = np.flatnonzero(shortfall <= np.partition(shortfall, last)[last])
+    return found[:CANDIDATE_NODES]
 
 
-def _with_room(nodes: Flags, left: Int64s, freed: Int64s, need: Sequence[tuple[int, int]]) -> Flags:
+def _with_capacity(nodes: Mask, left: Int64s, freed: Int64s, need: Sequence[tuple[int, int]]) -> Mask:
     """Return those `nodes` on which the (resource, amount) pairs fit into `left` plus `freed`."""
     for resource, amount in need:
         nodes = nodes & (left[resource] + freed[resource] >= amount)

@@ -9,11 +9,11 @@ from typing import Final
 import numpy as np
 from msgspec import UNSET
 
-from scheduler.engine.selectors import Flags, Holders, Int64s, flags_of
+from scheduler.engine.selectors import Mask, NodeSlots, Int64s, mask_of
 from scheduler.model import ALL_POOLS, POOL_LABEL, Taint, TaintEffect, Toleration
 from scheduler.units import whole_number
 
-HARD: Final = (TaintEffect.NO_SCHEDULE, TaintEffect.NO_EXECUTE)
+HARD_EFFECTS: Final = (TaintEffect.NO_SCHEDULE, TaintEffect.NO_EXECUTE)
 """The effects that forbid new placements."""
 
 
@@ -53,7 +53,7 @@ def tolerated_s(tolerations: Sequence[Toleration], taint: Taint) -> float:
 
 
 def untolerated(
-    tolerations: Sequence[Toleration], taints: Iterable[Taint], effects: Sequence[TaintEffect] = HARD
+    tolerations: Sequence[Toleration], taints: Iterable[Taint], effects: Sequence[TaintEffect] = HARD_EFFECTS
 ) -> list[Taint]:
     """Return the taints with one of `effects` that are not tolerated indefinitely.
 
@@ -63,30 +63,30 @@ def untolerated(
     return [taint for taint in taints if taint.effect in effects and tolerated_s(tolerations, taint) < inf]
 
 
-def selected(selector: Sequence[tuple[str, str]], labels: Mapping[tuple[str, str], Holders], count: int) -> Flags:
+def selector_mask(selector: Sequence[tuple[str, str]], labels: Mapping[tuple[str, str], NodeSlots], count: int) -> Mask:
     """Return the nodes that have every label of the selector."""
-    chosen = np.ones(count, dtype=bool)
+    mask = np.ones(count, dtype=bool)
     for label in selector:
-        chosen &= flags_of(labels.get(label, {}), count)
-    return chosen
+        mask &= mask_of(labels.get(label, {}), count)
+    return mask
 
 
-def in_pool(pool: str, labels: Mapping[tuple[str, str], Holders], count: int) -> Flags:
+def in_pool(pool: str, labels: Mapping[tuple[str, str], NodeSlots], count: int) -> Mask:
     """Return the nodes in the pool."""
-    return selected(() if pool == ALL_POOLS else ((POOL_LABEL, pool),), labels, count)
+    return selector_mask(() if pool == ALL_POOLS else ((POOL_LABEL, pool),), labels, count)
 
 
-def admitted(tolerations: Sequence[Toleration], taints: Mapping[Taint, Holders], count: int) -> Flags:
+def tolerated_mask(tolerations: Sequence[Toleration], taints: Mapping[Taint, NodeSlots], count: int) -> Mask:
     """Return the nodes without an untolerated hard taint."""
-    open_ = np.ones(count, dtype=bool)
+    mask = np.ones(count, dtype=bool)
     for taint in untolerated(tolerations, taints):
-        open_ &= ~flags_of(taints[taint], count)
-    return open_
+        mask &= ~mask_of(taints[taint], count)
+    return mask
 
 
-def reluctance(tolerations: Sequence[Toleration], taints: Mapping[Taint, Holders], count: int) -> Int64s:
+def count_soft_taints(tolerations: Sequence[Toleration], taints: Mapping[Taint, NodeSlots], count: int) -> Int64s:
     """Count each node's untolerated PreferNoSchedule taints."""
     found = np.zeros(count, dtype=np.int64)
     for taint in untolerated(tolerations, taints, (TaintEffect.PREFER_NO_SCHEDULE,)):
-        found += flags_of(taints[taint], count)
+        found += mask_of(taints[taint], count)
     return found

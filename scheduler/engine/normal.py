@@ -4,13 +4,13 @@ from typing import Final
 
 import numpy as np
 
-from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.selectors import Mask, Int64s
 
 SCALE: Final = 100
 """Kubernetes' score scale. The planner uses the finer `UNIT`."""
 
 
-def by_range(raw: Int64s, unit: int = SCALE) -> Int64s:
+def normalize(raw: Int64s, unit: int = SCALE) -> Int64s:
     """Scale the lowest value to 0 and the highest to `unit`, rounding down. Equal values all become 0.
 
     The ratio is computed in floats first, as in Kubernetes, so 29 of 100 gives 28.
@@ -21,11 +21,11 @@ def by_range(raw: Int64s, unit: int = SCALE) -> Int64s:
     return scaled
 
 
-def by_absence(raw: Int64s, counted: Flags, unit: int = SCALE) -> Int64s:
+def normalize_reversed(raw: Int64s, counted: Mask, unit: int = SCALE) -> Int64s:
     """Score ``unit * (highest + lowest - raw) / highest`` on the `counted` nodes, and 0 elsewhere."""
-    of = raw[counted]
-    if not len(of):
+    values = raw[counted]
+    if not len(values):
         return np.zeros(len(raw), dtype=np.int64)
-    high, low = int(of.max()), int(of.min())
+    high, low = int(values.max()), int(values.min())
     scaled = np.full(len(raw), unit, dtype=np.int64) if high == 0 else unit * (high + low - raw) // high
     return np.where(counted, scaled, 0)

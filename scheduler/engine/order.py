@@ -10,19 +10,19 @@ import heapq
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
-from scheduler.engine.flights import Flights
+from scheduler.engine.flights import InFlightTracker
 from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import UNIT, Usage, fitting, share
+from scheduler.engine.shares import UNIT, Usage, count_within_limits, dominant_share
 
 if TYPE_CHECKING:
-    from scheduler.state.books import Books
+    from scheduler.state.books import StateStore
     from scheduler.state.jobs import JobRecord
 
-AHEAD: Final = UNIT >> 10
+LEAD_MAX: Final = UNIT >> 10
 """How far one turn may put a namespace ahead of the next. Shorter turns cost more."""
 
 
-class Accounts:
+class NamespaceShares:
     """The usage of each namespace: committed, in flight and planned in this cycle.
 
     Args:
@@ -31,57 +31,61 @@ class Accounts:
         total: The total capacity of all nodes.
     """
 
-    def __init__(self, books: Books, flights: Flights, whole: Amounts) -> None:
-        self._jobs = books.jobs.by_id
-        self._namespaces = books.namespaces
-        self._flights = flights
-        self._whole = whole
-        self._limited = len(books.namespaces.named) > 0
-        self._flying: Usage | None = None
+    def __init__(self, store: StateStore, tracker: InFlightTracker, total: Amounts) -> None:
+        self._jobs = store.jobs.by_id
+        self._namespaces = store.namespaces
+        self._tracker = tracker
+        self._total = total
+        self._limited = len(store.namespaces.named) > 0
+        self._in_flight: Usage | None = None
         """Computed on first use."""
-        self._kept = Usage()
+        self._nominated = Usage()
 
-    def _taken(self, namespace: str) -> Amounts:
-        if self._flying is None:
-            self._flying = Usage()
-            for name, count in self._flights.counts():
+    def _usage_of(self, namespace: str) -> Amounts:
+        if self._in_flight is None:
+            self._in_flight = Usage()
+            for name, count in self._tracker.counts():
                 if (job := self._jobs.get(name)) is not None:
-                    self._flying.take(job.namespace, job.takes, count)
-        return self._namespaces.usage.together(namespace, self._flying)
+                    self._in_flight.add(job.namespace, job.usage, count)
+        return self._namespaces.usage.combined(namespace, self._in_flight)
 
-    def took(self, job: JobRecord, count: int) -> None:
+    def charge(self, job: JobRecord, count: int) -> None:
         """Count newly planned allocations of a job."""
-        if self._flying is not None:
-            self._flying.take(job.namespace, job.takes, count)
+        if self._in_flight is not None:
+            self._in_flight.add(job.namespace, job.usage, count)
 
-    def room(self, job: JobRecord) -> int | None:
+    def quota_left(self, job: JobRecord) -> int | None:
         """Return how many more allocations of the job its quota allows, or None if no quota applies."""
-        return self._namespaces.room(job.namespace, job.takes, self._taken) if self._limited else None
+        return self._namespaces.quota_left(job.namespace, job.usage, self._usage_of) if self._limited else None
 
-    def keep(self, job: JobRecord, count: int) -> bool:
+    def charge_nominated(self, job: JobRecord, count: int) -> bool:
         """Charge `count` nominated allocations to the quota. Return False if they do not fit.
 
         Only committed usage and earlier calls count here, because the in-flight usage already includes all nominations.
         """
         namespaces = self._namespaces
-        room = namespaces.room(job.namespace, job.takes, lambda name: namespaces.usage.together(name, self._kept))
-        if room is not None and room < count:
+        allowed = namespaces.quota_left(
+            job.namespace, job.usage, lambda name: namespaces.usage.combined(name, self._nominated)
+        )
+        if allowed is not None and allowed < count:
             return False
-        self._kept.take(job.namespace, job.takes, count)
+        self._nominated.add(job.namespace, job.usage, count)
         return True
 
     def share(self, namespace: str) -> int:
         """Return the namespace's weighted dominant share."""
-        return share(self._taken(namespace), self._whole, self._namespaces.get(namespace).weight)
+        return dominant_share(self._usage_of(namespace), self._total, self._namespaces.get(namespace).weight)
 
-    def until(self, ahead: int, job: JobRecord) -> int:
+    def count_until(self, share_limit: int, job: JobRecord) -> int:
         """Return how many allocations of the job take its namespace's share above `share_limit`."""
-        most = (ahead + 1) * self._namespaces.get(job.namespace).weight
-        limits = {name: (most * amount - 1) // UNIT for name, amount in self._whole.items() if amount}
-        return 1 + (fitting(limits, self._taken(job.namespace), job.takes) or 0)
+        unweighted = (share_limit + 1) * self._namespaces.get(job.namespace).weight
+        limits = {name: (unweighted * amount - 1) // UNIT for name, amount in self._total.items() if amount}
+        return 1 + (count_within_limits(limits, self._usage_of(job.namespace), job.usage) or 0)
 
 
-def turns(jobs: Mapping[str, int], accounts: Accounts, made: Sequence[object]) -> Iterator[tuple[str, int | None]]:
+def namespace_turns(
+    jobs: Mapping[str, int], shares: NamespaceShares, placements: Sequence[object]
+) -> Iterator[tuple[str, int | None]]:
     """Yield namespaces in DRF order until none can place anything more.
 
     Args:
@@ -94,17 +98,17 @@ def turns(jobs: Mapping[str, int], accounts: Accounts, made: Sequence[object]) -
     """
     waiting, count, alone = list(jobs), 0, len(jobs) == 1
     while waiting:
-        line = [(0 if alone else accounts.share(namespace), 0, namespace) for namespace in waiting]
-        heapq.heapify(line)
+        heap = [(0 if alone else shares.share(namespace), 0, namespace) for namespace in waiting]
+        heapq.heapify(heap)
         passed, done, moved = dict.fromkeys(waiting, 0), list[str](), False
-        while line:
-            namespace, before = line[0][2], len(made)
-            yield namespace, None if len(line) == 1 else min(line[1:3])[0] + AHEAD
-            if len(made) > before:
+        while heap:
+            namespace, before = heap[0][2], len(placements)
+            yield namespace, None if len(heap) == 1 else min(heap[1:3])[0] + LEAD_MAX
+            if len(placements) > before:
                 count, passed[namespace], moved = count + 1, 0, bool(done)
-                heapq.heapreplace(line, (0 if alone else accounts.share(namespace), count, namespace))
+                heapq.heapreplace(heap, (0 if alone else shares.share(namespace), count, namespace))
                 continue
             passed[namespace] += 1
             if passed[namespace] >= jobs[namespace]:
-                done.append(heapq.heappop(line)[2])
+                done.append(heapq.heappop(heap)[2])
         waiting = done if moved else []  # new placements may unblock namespaces that finished earlier

@@ -14,12 +14,12 @@ from numpy.typing import NDArray
 
 from scheduler.engine.normal import SCALE
 from scheduler.engine.profiles import SPREAD
-from scheduler.engine.scores import APART, FREE, UNIT
-from scheduler.engine.selectors import Flags, Int64s, Topology
-from scheduler.engine.world import Parts, PlacementRequest, Profile, Stock
+from scheduler.engine.scores import JOB_SPREAD_WEIGHT, FREE_WEIGHT, UNIT
+from scheduler.engine.selectors import Mask, Int64s, Topology
+from scheduler.engine.world import ScoreParts, PlacementRequest, Profile, NodeBatch
 
-FUNCTIONS: Final = ("filter", "score")
-Tell = Callable[[str], None]
+PLUGIN_FUNCTIONS: Final = ("filter", "score")
+ReportError = Callable[[str], None]
 
 
 class Nodes(Struct, frozen=True):
@@ -35,7 +35,7 @@ class Nodes(Struct, frozen=True):
 
     def label(self, key: str) -> NDArray[np.str_]:
         """Return each node's value for a label, or "" if it has none. ``skerry/node`` is the node's name."""
-        values: NDArray[np.str_] = _to_read(self.topology.values(key)[self.slots])
+        values: NDArray[np.str_] = _read_only(self.topology.values(key)[self.slots])
         return values
 
 
@@ -49,7 +49,7 @@ class Work(Struct, frozen=True):
     """By resource, in the units of `Nodes.capacity`. Resources that are not requested are absent."""
 
 
-def profile(name: str, plugin: Any, tell: Tell) -> Profile:
+def plugin_profile(name: str, plugin: Any, report_error: ReportError) -> Profile:
     """Wrap a third-party plugin as a profile.
 
     A plugin defines one or both of these functions. Its result for a node may depend only on that node and the work.
@@ -67,62 +67,62 @@ def profile(name: str, plugin: Any, tell: Tell) -> Profile:
     Raises:
         ValueError: The plugin has neither function.
     """
-    has = [function for function in FUNCTIONS if callable(getattr(plugin, function, None))]
-    if not has:
-        raise ValueError(f"it has neither of the functions {' and '.join(FUNCTIONS)}")
+    defined = [function for function in PLUGIN_FUNCTIONS if callable(getattr(plugin, function, None))]
+    if not defined:
+        raise ValueError(f"it has neither of the functions {' and '.join(PLUGIN_FUNCTIONS)}")
 
-    def admits(stock: Stock, request: PlacementRequest) -> Flags:
-        nodes, work = _shown(stock, request)
-        answer = _asked(lambda: plugin.filter(nodes, work), len(nodes), "b", tell)
-        return np.ones(len(nodes), dtype=bool) if answer is None else answer
+    def filter_nodes(batch: NodeBatch, request: PlacementRequest) -> Mask:
+        nodes, work = _plugin_arguments(batch, request)
+        result = _call_plugin(lambda: plugin.filter(nodes, work), len(nodes), "b", report_error)
+        return np.ones(len(nodes), dtype=bool) if result is None else result
 
-    def judge(stock: Stock, request: PlacementRequest) -> Parts:
-        nodes, work = _shown(stock, request)
-        free = dict(zip(stock.resources, np.asarray(stock.capacity) - stock.used, strict=True))
-        answer = _asked(lambda: plugin.score(nodes, free, work), len(nodes), "iu", tell)
-        if answer is None:
+    def score_nodes(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+        nodes, work = _plugin_arguments(batch, request)
+        free = dict(zip(batch.resources, np.asarray(batch.capacity) - batch.used, strict=True))
+        result = _call_plugin(lambda: plugin.score(nodes, free, work), len(nodes), "iu", report_error)
+        if result is None:
             return {name: np.zeros(len(nodes), dtype=np.int64)}
-        return {name: np.clip(answer, 0, SCALE).astype(np.int64) * UNIT // SCALE}
+        return {name: np.clip(result, 0, SCALE).astype(np.int64) * UNIT // SCALE}
 
-    made = SPREAD
-    if "score" in has:
-        weights = {name: 2 * FREE, "job-spread": APART, "untainted": SPREAD.weights["untainted"]}
-        made = Profile(name, weights, judge, own=SPREAD.own)
+    base = SPREAD
+    if "score" in defined:
+        weights = {name: 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": SPREAD.weights["untainted"]}
+        base = Profile(name, weights, score_nodes, local_bonus=SPREAD.local_bonus)
     return replace(
-        made,
+        base,
         name=name,
-        admits=admits if "filter" in has else None,
-        about=lambda request: (request.newcomer.namespace, request.rules.labels),
+        filter_nodes=filter_nodes if "filter" in defined else None,
+        cache_key=lambda request: (request.incoming.namespace, request.rules.labels),
     )
 
 
-def _shown(stock: Stock, request: PlacementRequest) -> tuple[Nodes, Work]:
-    assert stock.topology is not None, "plugins need the node labels"
-    capacity = MappingProxyType(dict(zip(stock.resources, map(_to_read, stock.capacity), strict=True)))
-    requests = {name: amount for name, amount in zip(stock.resources, request.need, strict=True) if amount}
-    work = Work(request.newcomer.namespace, dict(request.rules.labels), requests)
-    return Nodes(capacity, stock.topology, stock.slots), work
+def _plugin_arguments(batch: NodeBatch, request: PlacementRequest) -> tuple[Nodes, Work]:
+    assert batch.topology is not None, "plugins need the node labels"
+    capacity = MappingProxyType(dict(zip(batch.resources, map(_read_only, batch.capacity), strict=True)))
+    requests = {name: amount for name, amount in zip(batch.resources, request.need, strict=True) if amount}
+    work = Work(request.incoming.namespace, dict(request.rules.labels), requests)
+    return Nodes(capacity, batch.topology, batch.slots), work
 
 
-def _to_read(values: Any) -> Any:
+def _read_only(values: Any) -> Any:
     """Return a read-only view of a shared array."""
-    shown = np.asarray(values).view()
-    shown.flags.writeable = False
-    return shown
+    read_only = np.asarray(values).view()
+    read_only.flags.writeable = False
+    return read_only
 
 
-def _asked(question: Callable[[], Any], count: int, kinds: str, tell: Tell) -> Any:
+def _call_plugin(call: Callable[[], Any], count: int, kinds: str, report_error: ReportError) -> Any:
     """Return the result of `call` if it is an array of `count` entries of one of these NumPy kinds, else None."""
     try:
-        answer = question()
+        result = call()
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # a plugin's own CancelledError would otherwise end the worker
-        tell("".join(format_exception_only(error)).strip())  # works even if the exception's __str__ fails
+        report_error("".join(format_exception_only(error)).strip())  # works even if the exception's __str__ fails
         return None
-    if isinstance(answer, np.ndarray) and answer.shape == (count,) and answer.dtype.kind in kinds:
-        return answer
+    if isinstance(result, np.ndarray) and result.shape == (count,) and result.dtype.kind in kinds:
+        return result
     wanted = "bools" if kinds == "b" else "integers"
-    given = f"{answer.dtype} of shape {answer.shape}" if isinstance(answer, np.ndarray) else type(answer).__name__
-    tell(f"expected an array of {count} {wanted}, one per node, but got {given}")
+    given = f"{result.dtype} of shape {result.shape}" if isinstance(result, np.ndarray) else type(result).__name__
+    report_error(f"expected an array of {count} {wanted}, one per node, but got {given}")
     return None

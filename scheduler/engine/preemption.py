@@ -30,18 +30,18 @@ class Budget(Struct, frozen=True):
     allowed: int
 
 
-class Spare(Protocol):
+class TrialNode(Protocol):
     """A node on which workloads can be hypothetically removed and restored."""
 
     def fits(self) -> bool:
         """Return whether the incoming allocation fits now."""
         ...
 
-    def take(self, each: int) -> None:
+    def remove(self, each: int) -> None:
         """Remove a workload."""
         ...
 
-    def put_back(self, each: int) -> None:
+    def restore(self, each: int) -> None:
         """Restore a workload."""
         ...
 
@@ -67,7 +67,7 @@ def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Seque
     for each in order:
         over = False
         for number, budget in enumerate(budgets):
-            if _counts(budget, running[each]):
+            if _budget_applies(budget, running[each]):
                 left[number] -= 1
                 over = over or left[number] < 0
         if over:
@@ -75,13 +75,13 @@ def over_budget(order: Sequence[int], running: Sequence[Running], budgets: Seque
     return violating
 
 
-def victims_on(
+def select_victims(
     slot: int,
-    there: Sequence[int],
+    on_node: Sequence[int],
     running: Sequence[Running],
     priority: int,
     budgets: Sequence[Budget],
-    spare: Spare,
+    trial: TrialNode,
 ) -> Candidate | None:
     """Return a minimal set of victims on one node, or None if preemption does not help there.
 
@@ -96,24 +96,26 @@ def victims_on(
         budgets: Disruption budgets.
         trial: The node's capacity. The victims stay removed from it.
     """
-    lower = sorted((each for each in there if running[each].priority < priority), key=lambda i: importance(running[i]))
+    lower = sorted(
+        (each for each in on_node if running[each].priority < priority), key=lambda i: importance(running[i])
+    )
     for each in lower:
-        spare.take(each)
-    if not lower or not spare.fits():
+        trial.remove(each)
+    if not lower or not trial.fits():
         return None
     violating = dict.fromkeys(over_budget(lower, running, budgets))
     victims = []
     violations = 0
     for each in (*violating, *(other for other in lower if other not in violating)):
-        spare.put_back(each)
-        if not spare.fits():
-            spare.take(each)
+        trial.restore(each)
+        if not trial.fits():
+            trial.remove(each)
             victims.append(each)
             violations += each in violating
     return Candidate(slot, tuple(victims), violations)
 
 
-def best(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candidate | None:
+def best_candidate(candidates: Sequence[Candidate], running: Sequence[Running]) -> Candidate | None:
     """Return the least harmful candidate, the first among equals.
 
     The criteria, in order: fewest budget violations, lowest top victim priority, lowest sum of priorities, fewest
@@ -132,7 +134,7 @@ def _harm(candidate: Candidate, running: Sequence[Running]) -> tuple[int, int, i
     return candidate.violations, highest, total, len(victims), -earliest
 
 
-def _counts(budget: Budget, workload: Running) -> bool:
+def _budget_applies(budget: Budget, workload: Running) -> bool:
     """Return whether disrupting the workload counts against the budget."""
     return (
         budget.namespace == workload.namespace

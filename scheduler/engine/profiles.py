@@ -25,11 +25,11 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine import gpus, resources, scores
-from scheduler.engine.fragmentation import UsualWork
+from scheduler.engine.fragmentation import FragmentationModel
 from scheduler.engine.gpus import WHOLE
-from scheduler.engine.scores import APART, FREE, UNIT
-from scheduler.engine.selectors import ByResource, Flags, Int64s, Topology
-from scheduler.engine.world import PREFERENCE_WEIGHT, Parts, PlacementRequest, Profile, Stock, World
+from scheduler.engine.scores import JOB_SPREAD_WEIGHT, FREE_WEIGHT, UNIT
+from scheduler.engine.selectors import ByResource, Mask, Int64s, Topology
+from scheduler.engine.world import PREFERENCE_WEIGHT, ScoreParts, PlacementRequest, Profile, NodeBatch, ClusterView
 
 STEP: Final = 40
 """Gradients are rounded to this many thousandths of a GPU. Following the exact gradient packs worse."""
@@ -37,63 +37,65 @@ STEPS: Final = 256
 """The number of distinct steps: from 5 GPUs more fragmentation to 5 GPUs less."""
 
 
-def _free(stock: Stock, request: PlacementRequest) -> tuple[Int64s, Int64s]:
+def _free(batch: NodeBatch, request: PlacementRequest) -> tuple[Int64s, Int64s]:
     """Return the shares of CPU and memory that stay free after the placement."""
     cpu, memory = (
-        resources.free_share(whole, taken, 0, UNIT) - resources.used_share(whole, 0, need, UNIT)
-        for whole, taken, need in zip(stock.capacity[:2], stock.used[:2], request.need[:2], strict=True)
+        resources.free_share(total_amount, taken, 0, UNIT) - resources.used_share(total_amount, 0, need, UNIT)
+        for total_amount, taken, need in zip(batch.capacity[:2], batch.used[:2], request.need[:2], strict=True)
     )
     return cpu, memory
 
 
-def _least_allocated(stock: Stock, request: PlacementRequest) -> Parts:
-    cpu, memory = _free(stock, request)
+def _least_allocated(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+    cpu, memory = _free(batch, request)
     return {"cpu-free": cpu, "memory-free": memory}
 
 
-def _most_allocated(stock: Stock, request: PlacementRequest) -> Parts:
-    cpu, memory = _free(stock, request)
+def _most_allocated(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+    cpu, memory = _free(batch, request)
     return {"cpu-used": UNIT - cpu, "memory-used": UNIT - memory}
 
 
-def _balance(stock: Stock, request: PlacementRequest) -> Parts:
-    cpu, memory = _free(stock, request)
+def _balance(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+    cpu, memory = _free(batch, request)
     return {"balance": UNIT - np.abs(cpu - memory)}
 
 
-def _unfragmented(stock: Stock, request: PlacementRequest) -> Parts:
-    assert stock.gpus is not None, "another profile is used if no node has GPUs"
-    assert stock.usual is not None, "a batch with GPUs has a fragmentation model"
-    left = np.maximum(stock.gpus, 0)
-    steps = stock.usual.spoiled(stock.capacity[0] - stock.used[0], left, request.need[0], request.gpu_thousandths, STEP)
+def _unfragmented(batch: NodeBatch, request: PlacementRequest) -> ScoreParts:
+    assert batch.gpus is not None, "another profile is used if no node has GPUs"
+    assert batch.fragmentation is not None, "a batch with GPUs has a fragmentation model"
+    left = np.maximum(batch.gpus, 0)
+    steps = batch.fragmentation.gradient(
+        batch.capacity[0] - batch.used[0], left, request.need[0], request.gpu_thousandths, STEP
+    )
     return {
         "unfragmented": np.clip(UNIT // 2 - steps * (UNIT // STEPS), 0, UNIT),
         "gpu-used": UNIT - left.sum(axis=1) * UNIT // (left.shape[1] * WHOLE),
-        **_most_allocated(stock, request),
+        **_most_allocated(batch, request),
     }
 
 
 SPREAD: Final = Profile(
-    "spread", {"cpu-free": FREE, "memory-free": FREE, "job-spread": APART, "untainted": 96}, _least_allocated, own=36,
-    live=lambda free, lean, asked: free, rest=lambda asked: -asked,
+    "spread", {"cpu-free": FREE_WEIGHT, "memory-free": FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _least_allocated, local_bonus=36,
+    dynamic_total=lambda free, skew, requested: free, static_total=lambda requested: -requested,
 )  # fmt: skip
 """The default. The local shard bonus (36) is smaller than the cost of a second attempt of the job on a node (40) or of
 a soft taint (48).
 """
 BINPACK: Final = Profile(
-    "binpack", {"cpu-used": FREE, "memory-used": FREE, "untainted": 176}, _most_allocated, own=84, packs=True,
-    live=lambda free, lean, asked: -np.abs(free), rest=lambda asked: 2 * FREE * UNIT + asked,
+    "binpack", {"cpu-used": FREE_WEIGHT, "memory-used": FREE_WEIGHT, "untainted": 176}, _most_allocated, local_bonus=84, packs=True,
+    dynamic_total=lambda free, skew, requested: -np.abs(free), static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + requested,
 )  # fmt: skip
 """The local shard bonus outweighs usage (80), so that concurrent planners fill different nodes."""
 BALANCED: Final = Profile(
-    "balanced", {"balance": 2 * FREE, "job-spread": APART, "untainted": 96}, _balance, own=36,
-    live=lambda free, lean, asked: -2 * FREE * np.abs(lean - asked), rest=lambda asked: 2 * FREE * UNIT + 0 * asked,
+    "balanced", {"balance": 2 * FREE_WEIGHT, "job-spread": JOB_SPREAD_WEIGHT, "untainted": 96}, _balance, local_bonus=36,
+    dynamic_total=lambda free, skew, requested: -2 * FREE_WEIGHT * np.abs(skew - requested), static_total=lambda requested: 2 * FREE_WEIGHT * UNIT + 0 * requested,
 )  # fmt: skip
 FRAGMENTATION: Final = Profile(
     "fragmentation",
     {"unfragmented": 4 * STEPS, "gpu-used": 2, "cpu-used": 1, "memory-used": 1, "untainted": 4 * STEPS},
-    _unfragmented, own=8, packs=True, sees_gpus=True,
-    about=lambda request: request.gpu_thousandths,
+    _unfragmented, local_bonus=8, packs=True, scores_gpus=True,
+    cache_key=lambda request: request.gpu_thousandths,
 )  # fmt: skip
 """One step of fragmentation outweighs how full a node is."""
 BUILT_IN: Final[Mapping[str, Profile]] = {
@@ -101,59 +103,61 @@ BUILT_IN: Final[Mapping[str, Profile]] = {
 }
 
 
-def name_of(chosen: Mapping[str, str], own: str, namespace: str) -> str:
+def profile_name(chosen: Mapping[str, str], own: str, namespace: str) -> str:
     """Return the job's own profile name, else its namespace's, else the cluster's."""
     return own or chosen.get(namespace) or chosen.get("") or SPREAD.name
 
 
-def profile_of(world: World, request: PlacementRequest) -> Profile:
+def profile_of(view: ClusterView, request: PlacementRequest) -> Profile:
     """Return the profile for a request.
 
     `fragmentation` falls back to `binpack` if no node has GPUs. A profile unknown to this replica falls back to
     `spread`.
     """
-    name = name_of(world.chosen, request.profile, request.newcomer.namespace)
-    profile = BUILT_IN.get(name) or world.profiles.get(name, SPREAD)
-    return BINPACK if profile is FRAGMENTATION and world.gpus is None else profile
+    name = profile_name(view.profile_names, request.profile, request.incoming.namespace)
+    profile = BUILT_IN.get(name) or view.profiles.get(name, SPREAD)
+    return BINPACK if profile is FRAGMENTATION and view.gpus is None else profile
 
 
-def usual_work(world: World) -> UsualWork | None:
+def fragmentation_model(view: ClusterView) -> FragmentationModel | None:
     """Return the model for the typical GPU demand, or None if no node has GPUs."""
-    return None if world.gpus is None else UsualWork(world.usual, world.gpus.shape[1])
+    return None if view.gpus is None else FragmentationModel(view.gpu_demand, view.gpus.shape[1])
 
 
-def admitted(world: World, request: PlacementRequest) -> Flags:
+def profile_mask(view: ClusterView, request: PlacementRequest) -> Mask:
     """Return the nodes that pass the profile's own filter."""
-    admits = profile_of(world, request).admits
-    return np.ones(len(world), dtype=bool) if admits is None else admits(stock_of(world, world.used), request)
+    admits = profile_of(view, request).filter_nodes
+    return np.ones(len(view), dtype=bool) if admits is None else admits(node_batch(view, view.used), request)
 
 
-def stock_of(world: World, used: ByResource) -> Stock:
+def node_batch(view: ClusterView, used: ByResource) -> NodeBatch:
     """Return all nodes as a batch, without a fragmentation model."""
-    topology = world.topology or Topology(world.labels, len(world))
-    return Stock(world.capacity, used, world.gpus, resources=world.resources, topology=topology)
+    topology = view.topology or Topology(view.labels, len(view))
+    return NodeBatch(view.capacity, used, view.gpus, resources=view.resources, topology=topology)
 
 
-def parts(world: World, request: PlacementRequest, used: ByResource) -> Parts:
+def parts(view: ClusterView, request: PlacementRequest, used: ByResource) -> ScoreParts:
     """Return each score part for every node."""
-    profile = profile_of(world, request)
-    stock = stock_of(world, used)
-    found = profile.judge(replace(stock, usual=usual_work(world)) if profile.sees_gpus else stock, request)
+    profile = profile_of(view, request)
+    batch = node_batch(view, used)
+    found = profile.score_nodes(
+        replace(batch, fragmentation=fragmentation_model(view)) if profile.scores_gpus else batch, request
+    )
     if profile.spreads:
-        found["job-spread"] = scores.apart(request.peers, len(world))
-    return found | {"untainted": scores.untainted(world, request)}
+        found["job-spread"] = scores.job_spread(request.peers, len(view))
+    return found | {"untainted": scores.untainted(view, request)}
 
 
-def totals(world: World, request: PlacementRequest, used: ByResource, preferred: Mapping[str, Int64s]) -> Int64s:
+def totals(view: ClusterView, request: PlacementRequest, used: ByResource, preferred: Mapping[str, Int64s]) -> Int64s:
     """Return every node's weighted total. `preferred` holds the parts for the request's own preferences."""
-    total = profile_of(world, request).total(parts(world, request, used))
+    total = profile_of(view, request).total(parts(view, request, used))
     for values in preferred.values():
         total += PREFERENCE_WEIGHT * values
     return total
 
 
-def packing(world: World, request: PlacementRequest) -> Parts:
+def gpu_packing(view: ClusterView, request: PlacementRequest) -> ScoreParts:
     """Return the gpu-packing part, which fills partly used GPU nodes first. Empty if it does not apply."""
-    if not request.gpu_thousandths or world.gpus is None or profile_of(world, request).sees_gpus:
+    if not request.gpu_thousandths or view.gpus is None or profile_of(view, request).scores_gpus:
         return {}
-    return {"gpu-packing": gpus.fullness(world.gpus, UNIT)}
+    return {"gpu-packing": gpus.fullness(view.gpus, UNIT)}

@@ -24,7 +24,7 @@ class Item(Struct, frozen=True):
     """The nodes that are feasible apart from capacity."""
 
 
-def repack(items: Sequence[Item], room: Mapping[int, Sequence[int]]) -> dict[int, int]:
+def repack(items: Sequence[Item], capacity: Mapping[int, Sequence[int]]) -> dict[int, int]:
     """Place as many items of each rank as possible. Return item index -> node.
 
     Items are added smallest first, each on the fullest node that fits. If none fits, a depth-first search rearranges
@@ -34,21 +34,21 @@ def repack(items: Sequence[Item], room: Mapping[int, Sequence[int]]) -> dict[int
         items: Items of equal rank and size are packed in this order.
         capacity: Node -> free amounts by resource.
     """
-    packing = _Packing(items, room)
+    packing = _Packing(items, capacity)
     smallest_first = sorted(range(len(items)), key=packing.size)
     for number in sorted(smallest_first, key=lambda number: items[number].rank, reverse=True):
-        packing.take(number)
+        packing.add(number)
     return packing.places
 
 
 class _Packing:
-    def __init__(self, items: Sequence[Item], room: Mapping[int, Sequence[int]]) -> None:
+    def __init__(self, items: Sequence[Item], capacity: Mapping[int, Sequence[int]]) -> None:
         self.places: dict[int, int] = {}
         self._items = items
-        self._room = room
-        self._left = {node: list(free) for node, free in room.items()}
-        self._whole = [max(1, *amounts) for amounts in zip(*room.values(), strict=True)]
-        self._kinds = {node: tuple(node in item.nodes for item in items) for node in room}
+        self._capacity = capacity
+        self._left = {node: list(free) for node, free in capacity.items()}
+        self._largest = [max(1, *amounts) for amounts in zip(*capacity.values(), strict=True)]
+        self._feasible_items = {node: tuple(node in item.nodes for item in items) for node in capacity}
         """Nodes with the same feasible items and the same free capacity are interchangeable."""
         self._steps = 0
 
@@ -57,9 +57,9 @@ class _Packing:
         return self._weigh(self._items[number].need)
 
     def _weigh(self, amounts: Sequence[int]) -> int:
-        return sum(amount * UNIT // whole for amount, whole in zip(amounts, self._whole, strict=True))
+        return sum(amount * UNIT // whole for amount, whole in zip(amounts, self._largest, strict=True))
 
-    def take(self, number: int) -> None:
+    def add(self, number: int) -> None:
         """Add an item if any arrangement is found that includes it."""
         for node in self._fitting(number, self._left):
             self._put(self._left, number, node, 1)
@@ -68,7 +68,7 @@ class _Packing:
         wanted = [*self.places, number]
         if not self._suffices(wanted):
             return
-        left = {node: list(free) for node, free in self._room.items()}
+        left = {node: list(free) for node, free in self._capacity.items()}
         found: dict[int, int] = {}
         self._steps = STEPS_MAX
         if self._arrange(sorted(wanted, key=self.size, reverse=True), left, found):
@@ -77,9 +77,9 @@ class _Packing:
     def _suffices(self, wanted: Sequence[int]) -> bool:
         """Return whether the total free capacity covers the items."""
         return all(
-            sum(free[resource] for free in self._room.values())
+            sum(free[resource] for free in self._capacity.values())
             >= sum(self._items[each].need[resource] for each in wanted)
-            for resource in range(len(self._whole))
+            for resource in range(len(self._largest))
         )
 
     def _arrange(self, wanted: Sequence[int], left: dict[int, list[int]], found: dict[int, int]) -> bool:
@@ -89,10 +89,10 @@ class _Packing:
         self._steps -= 1
         number, tried = wanted[len(found)], dict[Any, None]()
         for node in self._fitting(number, left):
-            alike = (self._kinds[node], tuple(left[node]))
-            if alike in tried or self._steps < 0:
+            signature = (self._feasible_items[node], tuple(left[node]))
+            if signature in tried or self._steps < 0:
                 continue
-            tried[alike] = None
+            tried[signature] = None
             self._put(left, number, node, 1)
             found[number] = node
             if self._arrange(wanted, left, found):

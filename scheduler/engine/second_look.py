@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from scheduler.engine.flights import Flight, Key
+from scheduler.engine.flights import InFlightPlacement, AttemptKey
 from scheduler.engine.repack import ITEMS_MAX, NODES_MAX, Item, repack
-from scheduler.engine.scores import LEAST
-from scheduler.engine.table import Table
+from scheduler.engine.scores import FIT_THRESHOLD
+from scheduler.engine.table import ScoreTable
 from scheduler.engine.world import PlacementRequest
 from scheduler.state.views import request_for
 
@@ -28,7 +28,7 @@ WAITED_MS: Final = 5_000
 _JUST_NOW: Final = -(1 << 62)
 
 
-class SecondLook:
+class Repacker:
     """Collects the candidates for repacking during one cycle.
 
     Attributes:
@@ -36,55 +36,57 @@ class SecondLook:
         unschedulable: Jobs with an allocation that did not fit.
     """
 
-    def __init__(self, table: Table) -> None:
-        self.placed: dict[Key, Flight] = {}
-        self.hopeless: list[JobRecord] = []
+    def __init__(self, table: ScoreTable) -> None:
+        self.placed: dict[AttemptKey, InFlightPlacement] = {}
+        self.unschedulable: list[JobRecord] = []
         self._table = table
 
-    def is_for(self, request: PlacementRequest) -> bool:
+    def can_repack(self, request: PlacementRequest) -> bool:
         """Return whether the request can be repacked."""
-        return self._table.world.node_count <= NODES_MAX and self._table.is_plain(request)
+        return self._table.view.node_count <= NODES_MAX and self._table.is_capacity_only(request)
 
-    def more_fitting(
-        self, left_out: Callable[[JobRecord], Iterator[tuple[Key, int]]], now_ms: int
-    ) -> dict[Key, Flight] | None:
+    def find_better(
+        self, unplaced: Callable[[JobRecord], Iterator[tuple[AttemptKey, int]]], now_ms: int
+    ) -> dict[AttemptKey, InFlightPlacement] | None:
         """Return an arrangement that places more allocations of the highest ranks, or None.
 
         Args:
             unplaced: Yields (key, ordinal) for a job's allocations that are not placed.
             now_ms: Unix milliseconds.
         """
-        if not self.placed or not self.hopeless:
+        if not self.placed or not self.unschedulable:
             return None
-        flights = dict(self.placed)
-        for job in self.hopeless:
-            for key, ordinal in islice(left_out(job), ITEMS_MAX):
-                flights[key] = Flight(
-                    job.id, request_for(job, self._table.world.resources), -1, job, ordinal, job.version
+        entries = dict(self.placed)
+        for job in self.unschedulable:
+            for key, ordinal in islice(unplaced(job), ITEMS_MAX):
+                entries[key] = InFlightPlacement(
+                    job.id, request_for(job, self._table.view.resources), -1, job, ordinal, job.version
                 )
-        if len(flights) > ITEMS_MAX:
+        if len(entries) > ITEMS_MAX:
             return None
-        items = [self._item(flight, now_ms) for flight in flights.values()]
-        places = repack(items, self._room())
+        items = [self._item(entry, now_ms) for entry in entries.values()]
+        places = repack(items, self._free_capacity())
         ranks = sorted(dict.fromkeys(item.rank for item in items), reverse=True)
         now, then = (Counter(items[number].rank for number in kept) for kept in (places, range(len(self.placed))))
         if [now[rank] for rank in ranks] <= [then[rank] for rank in ranks]:
             return None
-        keys = list(flights)
-        return {keys[number]: replace(flights[keys[number]], slot=slot) for number, slot in sorted(places.items())}
+        keys = list(entries)
+        return {keys[number]: replace(entries[keys[number]], slot=slot) for number, slot in sorted(places.items())}
 
-    def _room(self) -> dict[int, list[int]]:
+    def _free_capacity(self) -> dict[int, list[int]]:
         """Return the free capacity of each schedulable node, as if `placed` were not assumed."""
-        ledger = self._table.ledger
-        room = {slot: ledger.left[:, slot].tolist() for slot in range(len(ledger.free)) if ledger.free[slot] > LEAST}
-        for flight in self.placed.values():
-            for resource, amount in enumerate(flight.request.need):
-                room[flight.slot][resource] += amount
-        return room
+        cache = self._table.cache
+        capacity = {
+            slot: cache.left[:, slot].tolist() for slot in range(len(cache.free)) if cache.free[slot] > FIT_THRESHOLD
+        }
+        for entry in self.placed.values():
+            for resource, amount in enumerate(entry.request.need):
+                capacity[entry.slot][resource] += amount
+        return capacity
 
-    def _item(self, flight: Flight, now_ms: int) -> Item:
+    def _item(self, entry: InFlightPlacement, now_ms: int) -> Item:
         """Build an item, ranked by priority and then by waiting time."""
-        job, worth = flight.record, self._table.kind(flight.request).worth
-        waited = now_ms - job.standing.time_ms >= WAITED_MS
+        job, base = entry.record, self._table.row_for(entry.request).base
+        waited = now_ms - job.status.time_ms >= WAITED_MS
         rank = job.spec.priority, -job.submitted_index if waited else _JUST_NOW
-        return Item(rank, flight.request.need, dict.fromkeys((worth > LEAST).nonzero()[0].tolist()))
+        return Item(rank, entry.request.need, dict.fromkeys((base > FIT_THRESHOLD).nonzero()[0].tolist()))

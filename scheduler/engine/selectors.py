@@ -15,14 +15,14 @@ from numpy.typing import NDArray
 from scheduler.model import LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, Requirement
 from scheduler.units import whole_number
 
-Flags = NDArray[np.bool_]
+Mask = NDArray[np.bool_]
 Int64s = NDArray[np.int64]
 Int32s = NDArray[np.int32]
 ByResource = Sequence[Int64s] | Int64s
 """One array over the nodes for each resource."""
-Holders = Mapping[int, object]
+NodeSlots = Mapping[int, object]
 """The slots of the nodes that have a label or taint."""
-LabelIndex = Mapping[tuple[str, str], Holders]
+LabelIndex = Mapping[tuple[str, str], NodeSlots]
 """(key, value) -> the nodes with that label."""
 
 NODE_NAME: Final = "metadata.name"
@@ -30,7 +30,7 @@ _KEY: Final = re.compile(LABEL_KEY_PATTERN)
 _VALUE: Final = re.compile(LABEL_VALUE_PATTERN)
 
 
-def fault(requirement: Requirement) -> str:
+def requirement_error(requirement: Requirement) -> str:
     """Return why a requirement is invalid, or "" if it is valid."""
     key, operator, values = requirement.key, requirement.operator, requirement.values
     if not _KEY.fullmatch(key):
@@ -47,9 +47,9 @@ def fault(requirement: Requirement) -> str:
     return f'Invalid value: "{wrong[0]}"' if wrong else ""
 
 
-def first_fault(requirements: Sequence[Requirement]) -> str:
+def first_requirement_error(requirements: Sequence[Requirement]) -> str:
     """Return the error of the first invalid requirement, or ""."""
-    return next((why for requirement in requirements if (why := fault(requirement))), "")
+    return next((error for requirement in requirements if (error := requirement_error(requirement))), "")
 
 
 def accepts(requirement: Requirement, value: str | None) -> bool:
@@ -77,19 +77,19 @@ def matches(requirements: Sequence[Requirement] | None, labels: Mapping[str, str
     return all(accepts(requirement, labels.get(requirement.key)) for requirement in requirements)
 
 
-def flags_of(holders: Holders, count: int) -> Flags:
+def mask_of(slots_with: NodeSlots, count: int) -> Mask:
     """Convert slots to a mask over `count` nodes."""
-    flags = np.zeros(count, dtype=bool)
-    if holders:
-        flags[np.fromiter(holders, dtype=np.int64, count=len(holders))] = True
-    return flags
+    mask = np.zeros(count, dtype=bool)
+    if slots_with:
+        mask[np.fromiter(slots_with, dtype=np.int64, count=len(slots_with))] = True
+    return mask
 
 
-def nodes_accepted(requirement: Requirement, labels: LabelIndex, count: int) -> Flags:
+def match_requirement(requirement: Requirement, labels: LabelIndex, count: int) -> Mask:
     """Return the nodes that satisfy the requirement."""
     chosen = np.full(count, accepts(requirement, None))
-    for value, holders in _values(requirement, labels):
-        chosen[np.fromiter(holders, dtype=np.int64, count=len(holders))] = accepts(requirement, value)
+    for value, slots_with in _values(requirement, labels):
+        chosen[np.fromiter(slots_with, dtype=np.int64, count=len(slots_with))] = accepts(requirement, value)
     return chosen
 
 
@@ -99,41 +99,41 @@ class Topology:
     def __init__(self, labels: LabelIndex, count: int) -> None:
         self.labels = labels
         self._count = count
-        self._places: dict[str, Int64s] = {}
+        self._domains: dict[str, Int64s] = {}
         self._values: dict[str, NDArray[np.str_]] = {}
-        self._flags: dict[Hashable, Flags] = {}
+        self._masks: dict[Hashable, Mask] = {}
         self._members: dict[int, tuple[Int64s, list[Int64s]]] = {}
         """`id` of a result of `domains` -> (that result, the nodes of each domain)."""
-        self._each = np.arange(count, dtype=np.int64)
+        self._per_node = np.arange(count, dtype=np.int64)
 
     def __len__(self) -> int:
         return self._count
 
-    def each(self) -> Int64s:
+    def per_node(self) -> Int64s:
         """Like `domains`, with each node as its own domain."""
-        return self._each
+        return self._per_node
 
     def domains(self, key: str) -> Int64s:
         """Return each node's domain for a label key, numbered from 0. Nodes without the label get -1."""
-        place = self._places.get(key)
-        if place is None:
-            place = self._places[key] = domains(self.labels, key, self._count)
-        return place
+        domain_of = self._domains.get(key)
+        if domain_of is None:
+            domain_of = self._domains[key] = domains(self.labels, key, self._count)
+        return domain_of
 
-    def once(self, name: Hashable, make: Callable[[], Flags]) -> Flags:
+    def cached_mask(self, name: Hashable, make: Callable[[], Mask]) -> Mask:
         """Return the read-only mask that `make` computes from node labels, cached under `name`."""
-        flags = self._flags.get(name)
-        if flags is None:
-            flags = self._flags[name] = make()
-        return flags
+        mask = self._masks.get(name)
+        if mask is None:
+            mask = self._masks[name] = make()
+        return mask
 
-    def nodes_in(self, place: Int64s, chosen: Sequence[int]) -> Int64s:
+    def nodes_in(self, domain_of: Int64s, chosen: Sequence[int]) -> Int64s:
         """Return the nodes in the `chosen` domains, ascending. `domain_of` is a result of `domains`."""
-        kept = self._members.get(id(place))
+        kept = self._members.get(id(domain_of))
         if kept is None:
-            order = np.argsort(place, kind="stable")
-            ends = np.searchsorted(place[order], np.arange(int(place.max(initial=-1)) + 1))
-            kept = self._members[id(place)] = place, np.split(order, ends)[1:]
+            order = np.argsort(domain_of, kind="stable")
+            ends = np.searchsorted(domain_of[order], np.arange(int(domain_of.max(initial=-1)) + 1))
+            kept = self._members[id(domain_of)] = domain_of, np.split(order, ends)[1:]
         if len(chosen) == 1:
             return kept[1][chosen[0]]
         return np.sort(np.concatenate([kept[1][domain] for domain in chosen] or [np.zeros(0, dtype=np.int64)]))
@@ -143,9 +143,9 @@ class Topology:
         found = self._values.get(key)
         if found is None:
             values = [""] * self._count
-            for (name, value), holders in self.labels.items():
+            for (name, value), slots_with in self.labels.items():
                 if name == key:
-                    for slot in holders:
+                    for slot in slots_with:
                         values[slot] = value
             found = self._values[key] = np.array(values, dtype=np.str_)
         return found
@@ -155,20 +155,20 @@ def domains(labels: LabelIndex, key: str, count: int) -> Int64s:
     """See `Topology.domains`."""
     slots: list[int] = []
     numbers: list[int] = []
-    for number, holders in enumerate(holders for (name, _), holders in labels.items() if name == key):
-        slots.extend(holders)
-        numbers.extend([number] * len(holders))
+    for number, slots_with in enumerate(slots_with for (name, _), slots_with in labels.items() if name == key):
+        slots.extend(slots_with)
+        numbers.extend([number] * len(slots_with))
     found = np.full(count, -1, dtype=np.int64)
     found[slots] = numbers
     return found
 
 
-def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str, Holders]]:
+def _values(requirement: Requirement, labels: LabelIndex) -> Iterator[tuple[str, NodeSlots]]:
     """Yield the values of the requirement's key that may match differently than a missing label."""
     if requirement.operator in ("In", "NotIn"):
         for value in dict.fromkeys(requirement.values):
             yield value, labels.get((requirement.key, value), {})
         return
-    for (key, value), holders in labels.items():
+    for (key, value), slots_with in labels.items():
         if key == requirement.key:
-            yield value, holders
+            yield value, slots_with

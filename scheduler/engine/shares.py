@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from scheduler.dimensions import GPU, RESOURCES, named
+from scheduler.dimensions import GPU, RESOURCES, amounts_by_name
 from scheduler.engine.resources import Amounts
 from scheduler.engine.selectors import ByResource, Int64s
 from scheduler.model import RESOURCE_PATTERN, Capacity
@@ -37,12 +37,12 @@ def in_order(amounts: Amounts) -> dict[str, int]:
     return {name: amounts[name] for name in (*DIMENSIONS, *named) if name in amounts}
 
 
-def taken_by(need: Capacity, gpu_thousandths: int) -> Amounts:
+def allocation_usage(need: Capacity, gpu_thousandths: int) -> Amounts:
     """Return what one allocation is charged to its namespace. Zero amounts are omitted."""
-    return named(need, gpu_thousandths) | {ALLOCATIONS: 1}
+    return amounts_by_name(need, gpu_thousandths) | {ALLOCATIONS: 1}
 
 
-def whole(resources: Sequence[str], capacity: ByResource, gpus: Int64s | None) -> Amounts:
+def total_capacity(resources: Sequence[str], capacity: ByResource, gpus: Int64s | None) -> Amounts:
     """Return the total capacity of all nodes.
 
     Args:
@@ -54,44 +54,44 @@ def whole(resources: Sequence[str], capacity: ByResource, gpus: Int64s | None) -
     return {**amounts, GPU: 0 if gpus is None else int(gpus.sum()), ALLOCATIONS: _ALLOCATIONS_MAX}
 
 
-def fitting(limits: Amounts, taken: Amounts, each: Amounts) -> int | None:
+def count_within_limits(limits: Amounts, used: Amounts, each: Amounts) -> int | None:
     """Return how many more allocations of size `each` fit under the limits, or None if no limit applies."""
-    counts = [(limits[name] - taken.get(name, 0)) // amount for name, amount in each.items() if name in limits]
+    counts = [(limits[name] - used.get(name, 0)) // amount for name, amount in each.items() if name in limits]
     return max(0, min(counts)) if counts else None
 
 
-def share(taken: Amounts, of: Amounts, weight: int) -> int:
+def dominant_share(used: Amounts, total: Amounts, weight: int) -> int:
     """Return the dominant share, where `UNIT` is the whole cluster, divided by `weight`."""
-    return max((amount * UNIT // of[name] for name, amount in taken.items() if of.get(name)), default=0) // weight
+    return max((amount * UNIT // total[name] for name, amount in used.items() if total.get(name)), default=0) // weight
 
 
 class Usage:
     """Used amounts by namespace."""
 
     def __init__(self) -> None:
-        self._taken: dict[str, dict[str, int]] = {}
+        self._used: dict[str, dict[str, int]] = {}
 
     def of(self, namespace: str) -> Amounts:
         """Return a namespace's non-zero usage."""
-        return self._taken.get(namespace, _NOTHING)
+        return self._used.get(namespace, _NOTHING)
 
     def names(self) -> list[str]:
         """Return the namespaces with any usage."""
-        return sorted(self._taken)
+        return sorted(self._used)
 
-    def take(self, namespace: str, each: Amounts, count: int = 1) -> None:
+    def add(self, namespace: str, each: Amounts, count: int = 1) -> None:
         """Add `count` allocations of size `each`. A negative count removes them."""
-        taken = self._taken.get(namespace)
-        if taken is None:
-            taken = self._taken[namespace] = {}
+        used = self._used.get(namespace)
+        if used is None:
+            used = self._used[namespace] = {}
         for name, amount in each.items():
-            taken[name] = taken.get(name, 0) + amount * count
+            used[name] = used.get(name, 0) + amount * count
         if count < 0:
-            self._taken[namespace] = taken = {name: amount for name, amount in taken.items() if amount}
-        if not taken:
-            del self._taken[namespace]
+            self._used[namespace] = used = {name: amount for name, amount in used.items() if amount}
+        if not used:
+            del self._used[namespace]
 
-    def together(self, namespace: str, other: Usage) -> Amounts:
+    def combined(self, namespace: str, other: Usage) -> Amounts:
         """Return a namespace's usage in this object plus `other`."""
-        more, taken = other.of(namespace), self.of(namespace)
-        return {name: taken.get(name, 0) + more.get(name, 0) for name in {**taken, **more}} if more else taken
+        more, used = other.of(namespace), self.of(namespace)
+        return {name: used.get(name, 0) + more.get(name, 0) for name in {**used, **more}} if more else used

@@ -12,15 +12,15 @@ from typing import Final
 
 import numpy as np
 
-from scheduler.engine.groups import Crowd, Question, Sieve, label_of
-from scheduler.engine.selectors import Flags, Int64s, Topology, matches
+from scheduler.engine.groups import WorkloadIndex, CountQuery, DomainFilter, required_label
+from scheduler.engine.selectors import Mask, Int64s, Topology, matches
 from scheduler.model import SpreadConstraint
 
 HOSTNAME: Final = "kubernetes.io/hostname"
 _FIXED: Final = 1 << 32
 
 
-class Nodes:
+class SpreadNodes:
     """The nodes for a spread calculation. The masks are computed only if a counter has to be built.
 
     Args:
@@ -29,9 +29,9 @@ class Nodes:
         tolerable: Returns the nodes without an untolerated hard taint.
     """
 
-    def __init__(self, topology: Topology, wanted: Callable[[], Flags], tolerable: Callable[[], Flags]) -> None:
+    def __init__(self, topology: Topology, matching: Callable[[], Mask], tolerable: Callable[[], Mask]) -> None:
         self.topology = topology
-        self.wanted = wanted
+        self.matching = matching
         self.tolerable = tolerable
 
 
@@ -45,40 +45,40 @@ def soft(constraints: Sequence[SpreadConstraint]) -> tuple[SpreadConstraint, ...
     return tuple(each for each in constraints if each.when_unsatisfiable == "ScheduleAnyway")
 
 
-def limits(
+def spread_filters(
     constraints: Sequence[SpreadConstraint],
     namespace: str,
     labels: Mapping[str, str],
-    crowd: Crowd,
-    nodes: Nodes,
-) -> list[Sieve]:
+    workloads: WorkloadIndex,
+    nodes: SpreadNodes,
+) -> list[DomainFilter]:
     """Return one filter per hard constraint, for the domains within `maxSkew`. Nodes without a domain fail."""
     constraints = hard(constraints)
-    places = [nodes.topology.domains(each.topology_key) for each in constraints]
+    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
     found = []
-    for each, place in zip(constraints, places, strict=True):
+    for each, domain_of in zip(constraints, topologies, strict=True):
 
-        def counted(constraint: SpreadConstraint = each) -> Flags:
-            return _eligible(constraint, nodes) & _everywhere(places, len(nodes.topology))
+        def counted(constraint: SpreadConstraint = each) -> Mask:
+            return _eligible(constraint, nodes) & _in_all_topologies(topologies, len(nodes.topology))
 
-        tally = crowd.known(_name("hard", each, namespace), place)
-        if tally is None:
-            tally = crowd.tally(_alike("hard", each, namespace), place, counted)
-        sums = crowd.sums(tally)
-        most = _fewest(each, sums, tally.present) + each.max_skew - int(_selects(each, labels))
-        passes = sums <= most
+        counter = workloads.cached_counter(_query_name("hard", each, namespace), domain_of)
+        if counter is None:
+            counter = workloads.get_counter(_query("hard", each, namespace), domain_of, counted)
+        sums = workloads.sums(counter)
+        limit = _min_count(each, sums, counter.present) + each.max_skew - int(_selects(each, labels))
+        passes = sums <= limit
         passes[-1] = False
-        found.append(Sieve(place, passes, tally, most))
+        found.append(DomainFilter(domain_of, passes, counter, limit))
     return found
 
 
-def crowding(
+def spread_score(
     constraints: Sequence[SpreadConstraint],
     namespace: str,
-    crowd: Crowd,
-    nodes: Nodes,
-    candidates: Flags,
-) -> tuple[Int64s, Flags]:
+    workloads: WorkloadIndex,
+    nodes: SpreadNodes,
+    candidates: Mask,
+) -> tuple[Int64s, Mask]:
     """Return each node's raw score, where lower is better, and the mask of the nodes that are scored.
 
     A constraint is weighted by ln(domains + 2), because more domains have fewer workloads each.
@@ -91,22 +91,26 @@ def crowding(
         candidates: The feasible nodes.
     """
     constraints = soft(constraints)
-    places = [nodes.topology.domains(each.topology_key) for each in constraints]
-    inside = _everywhere(places, len(nodes.topology))
+    topologies = [nodes.topology.domains(each.topology_key) for each in constraints]
+    inside = _in_all_topologies(topologies, len(nodes.topology))
     scored = candidates & inside
     total = np.zeros(len(nodes.topology), dtype=np.int64)
-    for each, place in zip(constraints, places, strict=True):
+    for each, domain_of in zip(constraints, topologies, strict=True):
         if each.topology_key == HOSTNAME:
-            near = crowd.sums(crowd.tally(_alike("hosts", each, namespace), nodes.topology.each()))[:-1]
+            matches_in_domain = workloads.sums(
+                workloads.get_counter(_query("hosts", each, namespace), nodes.topology.per_node())
+            )[:-1]
             size = int(scored.sum())
         else:
 
-            def counted(constraint: SpreadConstraint = each) -> Flags:
+            def counted(constraint: SpreadConstraint = each) -> Mask:
                 return _eligible(constraint, nodes) & inside
 
-            near = crowd.sums(crowd.tally(_alike("soft", each, namespace), place, counted))[place]
-            size = int(np.count_nonzero(np.bincount(place[scored] + 1)))
-        total += np.where(place >= 0, near * _weight(size) + (each.max_skew - 1) * _FIXED, 0)
+            matches_in_domain = workloads.sums(
+                workloads.get_counter(_query("soft", each, namespace), domain_of, counted)
+            )[domain_of]
+            size = int(np.count_nonzero(np.bincount(domain_of[scored] + 1)))
+        total += np.where(domain_of >= 0, matches_in_domain * _weight(size) + (each.max_skew - 1) * _FIXED, 0)
     return total // _FIXED, scored
 
 
@@ -116,24 +120,24 @@ def _weight(size: int) -> int:
     return int(Decimal(size + 2).ln(Context(prec=30)) * _FIXED)
 
 
-def _fewest(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:
+def _min_count(constraint: SpreadConstraint, sums: Int64s, present: Int64s) -> int:
     """Return the smallest count of any domain, or 0 if there are fewer than `minDomains` domains."""
     return int(sums.take(present).min()) if len(present) >= (constraint.min_domains or 1) else 0
 
 
-def _everywhere(places: Sequence[Int64s], count: int) -> Flags:
+def _in_all_topologies(topologies: Sequence[Int64s], count: int) -> Mask:
     """Return the nodes that have a domain for every constraint."""
     inside = np.ones(count, dtype=bool)
-    for place in places:
-        inside &= place >= 0
+    for domain_of in topologies:
+        inside &= domain_of >= 0
     return inside
 
 
-def _eligible(constraint: SpreadConstraint, nodes: Nodes) -> Flags:
+def _eligible(constraint: SpreadConstraint, nodes: SpreadNodes) -> Mask:
     """Return the nodes that count under the constraint's inclusion policies."""
     counted = np.ones(len(nodes.topology), dtype=bool)
     if constraint.node_affinity_policy == "Honor":
-        counted &= nodes.wanted()
+        counted &= nodes.matching()
     if constraint.node_taints_policy == "Honor":
         counted &= nodes.tolerable()
     return counted
@@ -144,15 +148,15 @@ def _selects(constraint: SpreadConstraint, labels: Mapping[str, str]) -> bool:
     return selector is not None and matches(selector.requirements(), labels)
 
 
-def _name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hashable:
+def _query_name(kind: str, constraint: SpreadConstraint, namespace: str) -> Hashable:
     return kind, id(constraint), namespace
 
 
-def _alike(kind: str, constraint: SpreadConstraint, namespace: str) -> Question:
+def _query(kind: str, constraint: SpreadConstraint, namespace: str) -> CountQuery:
     """Return the query for the workloads that the constraint selects."""
-    label = label_of(constraint.label_selector)
-    return Question(
-        _name(kind, constraint, namespace),
+    label = required_label(constraint.label_selector)
+    return CountQuery(
+        _query_name(kind, constraint, namespace),
         constraint,
         lambda group: int(group.namespace == namespace and _selects(constraint, group.labels)),
         None if label is None else [label],

@@ -16,12 +16,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.engine import between, filters, gpus, profiles, scores
-from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.ledger import Ledger
+from scheduler.engine.fragmentation import FragmentationModel
+from scheduler.engine.ledger import AssumeCache
 from scheduler.engine.room import CHANGES_KEPT
-from scheduler.engine.scores import LEAST, NO_FIT
-from scheduler.engine.selectors import Flags, Int32s, Int64s, Topology
-from scheduler.engine.world import PREFERENCE_WEIGHT, PlacementRequest, Profile, Stock, World
+from scheduler.engine.scores import FIT_THRESHOLD, NO_FIT
+from scheduler.engine.selectors import Mask, Int32s, Int64s, Topology
+from scheduler.engine.world import PREFERENCE_WEIGHT, PlacementRequest, Profile, NodeBatch, ClusterView
 
 KINDS_MAX: Final = 512
 """The most cached rows. The least recently used one is evicted."""
@@ -29,23 +29,23 @@ _NEVER: Final = -CHANGES_KEPT - 1
 """The log position of a row that was never computed. It is older than any log entry."""
 _FEW: Final = 16
 """Up to this many changed nodes are updated one by one. Beyond that, recomputing the row is cheaper."""
-TOGETHER_MAX: Final = 64
+SHARED_PACKING_NODES_MAX: Final = 64
 """On clusters up to this size, packing profiles ignore shards, so that all planners fill the same nodes."""
 
 
-class _Ground(Struct, frozen=True):
+class _StaticScores(Struct, frozen=True):
     """The filter and score results that depend on labels and taints, but not on capacity."""
 
-    admits: Flags
-    worth: Int32s
+    feasible: Mask
+    base: Int32s
     """The part of the total that no allocation changes."""
-    own: Int32s
+    local_bonus: Int32s
     """Each node's bonus for being in the planner's own shard."""
     preferred: int
     """The number of preference parts in `base`."""
 
 
-class _Kind(Struct):
+class _ClassRow(Struct):
     """The cached row of one equivalence class."""
 
     need: tuple[tuple[int, int], ...]
@@ -53,19 +53,19 @@ class _Kind(Struct):
     request: PlacementRequest
     """A representative request."""
     profile: Profile
-    ground: _Ground
-    worth: Int32s
+    static: _StaticScores
+    base: Int32s
     """The total without the free-capacity part. `NO_FIT` where a static filter fails."""
-    lean: Int32s
+    skew: Int32s
     """The request's CPU share minus its memory share, by node."""
     row: Int32s
     seen: int
     """The position in the cache's change log up to which the row is current."""
-    sifted: bool = False
+    capacity_filtered: bool = False
     """Whether nodes without enough capacity are `NO_FIT` in the row. If not, the caller must check the chosen node."""
 
 
-class Table:
+class ScoreTable:
     """An `AssumeCache` and one row of totals for each equivalence class.
 
     Attributes:
@@ -75,147 +75,149 @@ class Table:
         view: The nodes. Their arrays are only read.
     """
 
-    def __init__(self, world: World) -> None:
-        if world.topology is None:
-            world = replace(world, topology=Topology(world.labels, len(world)))
-        self.ledger = Ledger(world)
-        self._sizes, self._size_of = _sizes(self.ledger.capacity)
-        self._kinds: dict[Hashable, _Kind] = {}
-        self._grounds: dict[Hashable, _Ground] = {}
-        self._usual: UsualWork | None = None
-        self.begun = 0
+    def __init__(self, view: ClusterView) -> None:
+        if view.topology is None:
+            view = replace(view, topology=Topology(view.labels, len(view)))
+        self.cache = AssumeCache(view)
+        self._sizes, self._size_of = _sizes(self.cache.capacity)
+        self._rows: dict[Hashable, _ClassRow] = {}
+        self._static_scores: dict[Hashable, _StaticScores] = {}
+        self._fragmentation: FragmentationModel | None = None
+        self.rows_built = 0
 
     @property
-    def world(self) -> World:
+    def view(self) -> ClusterView:
         """The current view of the nodes."""
-        return self.ledger.world
+        return self.cache.view
 
-    def regard(self, usual: Sequence[tuple[int, int, int]]) -> None:
+    def set_gpu_demand(self, gpu_demand: Sequence[tuple[int, int, int]]) -> None:
         """Update the typical GPU demand, and drop the rows that depend on it."""
-        if usual is not self.world.usual:
-            self.ledger.world = replace(self.world, usual=usual)
-            self._usual = None
-            self._kinds = {name: kind for name, kind in self._kinds.items() if not kind.profile.sees_gpus}
+        if gpu_demand is not self.view.gpu_demand:
+            self.cache.view = replace(self.view, gpu_demand=gpu_demand)
+            self._fragmentation = None
+            self._rows = {name: entry for name, entry in self._rows.items() if not entry.profile.scores_gpus}
 
-    def hope(self, *, plain: bool) -> int:
+    def change_stamp(self, *, capacity_only: bool) -> int:
         """Return a stamp that changes whenever an unschedulable request may fit again."""
-        return self.ledger.gains if plain else self.ledger.changes
+        return self.cache.gains if capacity_only else self.cache.changes
 
-    def is_plain(self, request: PlacementRequest) -> bool:
+    def is_capacity_only(self, request: PlacementRequest) -> bool:
         """Return whether only amounts, labels and taints decide where the request fits."""
-        return not request.ports and not request.gpu_thousandths and not self.is_ruled(request)
+        return not request.ports and not request.gpu_thousandths and not self.has_workload_rules(request)
 
-    def kind(self, request: PlacementRequest) -> _Kind:
+    def row_for(self, request: PlacementRequest) -> _ClassRow:
         """Return the up-to-date row for a request."""
-        need, rules, profile = request.need, request.rules, profiles.profile_of(self.world, request)
-        marks = (
+        need, rules, profile = request.need, request.rules, profiles.profile_of(self.view, request)
+        static_key = (
             request.pool,
             profile.name,
-            profile.about(request),
+            profile.cache_key(request),
             request.selector,
             request.tolerations,
             rules.node_terms,
             rules.node_preferences,
-            between.crosses(rules),
-            request.lacks(self.world),
+            between.has_workload_rules(rules),
+            request.needs_unknown_resource(self.view),
         )
-        kind = self._kinds.pop((need, marks), None)
-        if kind is None:
-            self.begun += 1
-            kind = self._kind(request, profile, self._ground(marks, request))
-            if len(self._kinds) >= KINDS_MAX:
-                del self._kinds[next(iter(self._kinds))]
-        self._kinds[need, marks] = kind
-        self._repair(kind)
-        return kind
+        entry = self._rows.pop((need, static_key), None)
+        if entry is None:
+            self.rows_built += 1
+            entry = self._build_row(request, profile, self._cached_static(static_key, request))
+            if len(self._rows) >= KINDS_MAX:
+                del self._rows[next(iter(self._rows))]
+        self._rows[need, static_key] = entry
+        self._refresh(entry)
+        return entry
 
-    def _kind(self, request: PlacementRequest, profile: Profile, ground: _Ground) -> _Kind:
-        asked, lean = (each.take(self._size_of) for each in scores.asked(self._sizes, request.need))
-        alone = ground.worth if profile.rest is None else ground.worth + profile.rest(asked)
-        admits = ground.admits & filters.large_enough(self.world, request.need)
-        worth = np.where(admits, alone, np.int32(NO_FIT))
+    def _build_row(self, request: PlacementRequest, profile: Profile, static: _StaticScores) -> _ClassRow:
+        requested, skew = (each.take(self._size_of) for each in scores.requested(self._sizes, request.need))
+        base_total = static.base if profile.static_total is None else static.base + profile.static_total(requested)
+        feasible = static.feasible & filters.large_enough(self.view, request.need)
+        base = np.where(feasible, base_total, np.int32(NO_FIT))
         wanted = tuple((resource, amount) for resource, amount in enumerate(request.need) if amount > 0)
-        return _Kind(wanted, request, profile, ground, worth, lean, np.zeros(len(worth), dtype=np.int32), _NEVER)
+        return _ClassRow(wanted, request, profile, static, base, skew, np.zeros(len(base), dtype=np.int32), _NEVER)
 
-    def _ground(self, marks: Hashable, request: PlacementRequest) -> _Ground:
-        ground = self._grounds.get(marks)
-        if ground is None:
-            if len(self._grounds) >= KINDS_MAX:
-                self._grounds.clear()
-            ground = self._grounds[marks] = _ground(self.world, request)
-        return ground
+    def _cached_static(self, static_key: Hashable, request: PlacementRequest) -> _StaticScores:
+        static = self._static_scores.get(static_key)
+        if static is None:
+            if len(self._static_scores) >= KINDS_MAX:
+                self._static_scores.clear()
+            static = self._static_scores[static_key] = _compute_static(self.view, request)
+        return static
 
-    def _repair(self, kind: _Kind) -> None:
+    def _refresh(self, entry: _ClassRow) -> None:
         """Update a row for the nodes that changed since its last use."""
-        ledger, live = self.ledger, kind.profile.live
-        if live is None:
-            self._judge_changed(kind)
-        elif ledger.log.end - kind.seen > _FEW:
-            np.add(kind.worth, live(ledger.free, ledger.lean, kind.lean), out=kind.row)
-            kind.sifted = False
+        cache, dynamic_total = self.cache, entry.profile.dynamic_total
+        if dynamic_total is None:
+            self._rescore_changed(entry)
+        elif cache.log.end - entry.seen > _FEW:
+            np.add(entry.base, dynamic_total(cache.free, cache.skew, entry.skew), out=entry.row)
+            entry.capacity_filtered = False
         else:
-            for slot in ledger.log.since(kind.seen) or ():
-                kind.row[slot] = self._total(kind, slot)
-        kind.seen = ledger.log.end
+            for slot in cache.log.since(entry.seen) or ():
+                entry.row[slot] = self._total(entry, slot)
+        entry.seen = cache.log.end
 
-    def _judge_changed(self, kind: _Kind) -> None:
+    def _rescore_changed(self, entry: _ClassRow) -> None:
         """Update a row of a profile without `dynamic_total`. This also filters by capacity."""
-        if kind.profile.sees_gpus:
-            self.ledger.gpus()  # logs the nodes on which apply assigned other devices than assumed
-        changed = self.ledger.log.since(kind.seen)
+        if entry.profile.scores_gpus:
+            self.cache.gpus()  # logs the nodes on which apply assigned other devices than assumed
+        changed = self.cache.log.since(entry.seen)
         if changed is None:
-            self._judge(kind, slice(None))
-            kind.sifted = True
+            self._rescore(entry, slice(None))
+            entry.capacity_filtered = True
         elif changed:
-            self._judge(kind, np.unique(changed))
+            self._rescore(entry, np.unique(changed))
 
-    def _judge(self, kind: _Kind, slots: slice | Int64s) -> None:
+    def _rescore(self, entry: _ClassRow, slots: slice | Int64s) -> None:
         """Recompute some entries of a row."""
-        ledger, request, profile = self.ledger, kind.request, kind.profile
-        capacity, left = ledger.capacity[:, slots], ledger.left[:, slots]
-        fits = ledger.free[slots] > LEAST
-        for resource, need in kind.need:
+        cache, request, profile = self.cache, entry.request, entry.profile
+        capacity, left = cache.capacity[:, slots], cache.left[:, slots]
+        fits = cache.free[slots] > FIT_THRESHOLD
+        for resource, need in entry.need:
             fits &= left[resource] >= need
-        world = self.world
-        stock = Stock(capacity, capacity - left, resources=world.resources, topology=world.topology, slots=slots)
-        if profile.sees_gpus and (free := ledger.gpus()) is not None:
-            self._usual = self._usual or profiles.usual_work(self.world)
-            stock = replace(stock, gpus=free[slots], usual=self._usual)
-            fits &= gpus.room(free[slots], request.gpu_thousandths)
-        total = kind.worth[slots] + profile.total(profile.judge(stock, request))
-        kind.row[slots] = np.where(fits, total, NO_FIT)
+        view = self.view
+        batch = NodeBatch(capacity, capacity - left, resources=view.resources, topology=view.topology, slots=slots)
+        if profile.scores_gpus and (free := cache.gpus()) is not None:
+            self._fragmentation = self._fragmentation or profiles.fragmentation_model(self.view)
+            batch = replace(batch, gpus=free[slots], fragmentation=self._fragmentation)
+            fits &= gpus.fit_mask(free[slots], request.gpu_thousandths)
+        total = entry.base[slots] + profile.total(profile.score_nodes(batch, request))
+        entry.row[slots] = np.where(fits, total, NO_FIT)
 
-    def sift(self, kind: _Kind) -> None:
+    def filter_by_capacity(self, entry: _ClassRow) -> None:
         """Set the nodes without enough capacity to `NO_FIT` in an up-to-date row."""
-        if not kind.sifted:
-            for resource, need in kind.need:
-                kind.row[self.ledger.left[resource] < need] = NO_FIT
-            kind.sifted = True
+        if not entry.capacity_filtered:
+            for resource, need in entry.need:
+                entry.row[self.cache.left[resource] < need] = NO_FIT
+            entry.capacity_filtered = True
 
-    def _total(self, kind: _Kind, slot: int) -> int:
+    def _total(self, entry: _ClassRow, slot: int) -> int:
         """Compute one entry of a row."""
-        ledger, live = self.ledger, kind.profile.live
-        if live is None:
-            self._judge(kind, slice(slot, slot + 1))
-            return kind.row.item(slot)
-        if kind.sifted and not ledger.has_room(slot, kind.need):
+        cache, dynamic_total = self.cache, entry.profile.dynamic_total
+        if dynamic_total is None:
+            self._rescore(entry, slice(slot, slot + 1))
+            return entry.row.item(slot)
+        if entry.capacity_filtered and not cache.fits(slot, entry.need):
             return NO_FIT
-        return kind.worth.item(slot) + int(live(ledger.free.item(slot), ledger.lean.item(slot), kind.lean.item(slot)))
+        return entry.base.item(slot) + int(
+            dynamic_total(cache.free.item(slot), cache.skew.item(slot), entry.skew.item(slot))
+        )
 
-    def rebooked(self, kind: _Kind, slot: int) -> int:
+    def refresh_node(self, entry: _ClassRow, slot: int) -> int:
         """Update and return one entry of a row that was current before the last assumption, which was on `slot`."""
-        total = kind.row[slot] = self._total(kind, slot)
-        kind.seen = self.ledger.log.end
+        total = entry.row[slot] = self._total(entry, slot)
+        entry.seen = self.cache.log.end
         return total
 
     def taken_ports(self, request: PlacementRequest) -> list[int]:
         """Return the nodes on which one of the request's ports is in use."""
-        taken = [slot for port in request.ports for slot in self.world.ports.get(port, ())]
-        return taken + [slot for port, slot in self.ledger.ports if port in request.ports]
+        taken = [slot for port in request.ports for slot in self.view.ports.get(port, ())]
+        return taken + [slot for port, slot in self.cache.ports if port in request.ports]
 
-    def is_ruled(self, request: PlacementRequest) -> bool:
+    def has_workload_rules(self, request: PlacementRequest) -> bool:
         """Return whether pod affinity or spread rules may affect the request."""
-        return self.world.crowd is not None or between.crosses(request.rules)
+        return self.view.workloads is not None or between.has_workload_rules(request.rules)
 
 
 def _sizes(capacity: Int64s) -> tuple[Int64s, Int64s]:
@@ -225,17 +227,21 @@ def _sizes(capacity: Int64s) -> tuple[Int64s, Int64s]:
     return capacity[:2, first], size_of
 
 
-def _ground(world: World, request: PlacementRequest) -> _Ground:
-    admits = np.full(len(world), not request.lacks(world))
-    for passes in filters.by_marks(world, request):
-        admits &= passes
-    profile = profiles.profile_of(world, request)
-    worth = (scores.ALONE if profile.spreads else 0) + profile.weights["untainted"] * scores.untainted(world, request)
-    preferred = between.of_nodes(filters.ground(world), request, scores.UNIT)
+def _compute_static(view: ClusterView, request: PlacementRequest) -> _StaticScores:
+    feasible = np.full(len(view), not request.needs_unknown_resource(view))
+    for passes in filters.static_masks(view, request):
+        feasible &= passes
+    profile = profiles.profile_of(view, request)
+    base = (scores.JOB_SPREAD_MAX if profile.spreads else 0) + profile.weights["untainted"] * scores.untainted(
+        view, request
+    )
+    preferred = between.node_preference_scores(filters.node_metadata(view), request, scores.UNIT)
     for values in preferred.values():
-        worth = worth + PREFERENCE_WEIGHT * values
-    everywhere = between.prefers(request.rules) or (profile.packs and world.node_count <= TOGETHER_MAX)
-    own = np.zeros(len(world), dtype=np.int32)
-    if world.own is not None and not everywhere:
-        own[world.own] = profile.own * scores.UNIT
-    return _Ground(admits, (worth + own).astype(np.int32), own, len(preferred))
+        base = base + PREFERENCE_WEIGHT * values
+    ignores_shards = between.needs_all_nodes(request.rules) or (
+        profile.packs and view.node_count <= SHARED_PACKING_NODES_MAX
+    )
+    local_bonus = np.zeros(len(view), dtype=np.int32)
+    if view.local is not None and not ignores_shards:
+        local_bonus[view.local] = profile.local_bonus * scores.UNIT
+    return _StaticScores(feasible, (base + local_bonus).astype(np.int32), local_bonus, len(preferred))

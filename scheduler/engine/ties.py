@@ -9,7 +9,7 @@ _MIXER: Final = 0x9E3779B1
 """2^32 divided by the golden ratio, which maps similar ids far apart (Knuth, volume 3, section 6.4)."""
 
 
-def start_of(allocation: str, count: int) -> int:
+def tie_break_start(allocation: str, count: int) -> int:
     """Return the slot at which tie-breaking starts. It is seeded by the allocation id, so equal nodes share the
     load.
     """

@@ -12,20 +12,20 @@ from typing import Any, Final
 from msgspec import Struct
 
 from scheduler.dimensions import RESOURCES
-from scheduler.engine.fragmentation import UsualWork
-from scheduler.engine.groups import Crowd
-from scheduler.engine.neighbours import Newcomer
-from scheduler.engine.room import Room
-from scheduler.engine.selectors import ByResource, Flags, Int32s, Int64s, Topology
-from scheduler.model import ALL_POOLS, NO_RULES, Rules, Taint, Toleration
+from scheduler.engine.fragmentation import FragmentationModel
+from scheduler.engine.groups import WorkloadIndex
+from scheduler.engine.neighbours import IncomingWorkload
+from scheduler.engine.room import NodeCapacities
+from scheduler.engine.selectors import ByResource, Mask, Int32s, Int64s, Topology
+from scheduler.model import ALL_POOLS, NO_RULES, PlacementRules, Taint, Toleration
 
 PREFERENCE_WEIGHT: Final = 256
 """The weight of each kind of preference. It counts only for requests that have such a preference."""
 
-NOBODY: Final = Newcomer("", {})
+NO_WORKLOAD: Final = IncomingWorkload("", {})
 
 
-class World(Struct, frozen=True):
+class ClusterView(Struct, frozen=True):
     """All nodes, indexed by slot. The arrays and mappings belong to the state and are read-only."""
 
     names: Sequence[str]
@@ -33,8 +33,8 @@ class World(Struct, frozen=True):
     """Allocatable amounts, in the order of `resources`."""
     used: ByResource
     generations: Sequence[int]
-    ready: Flags
-    present: Flags
+    ready: Mask
+    present: Mask
     """Whether each node has a live session. This is not replicated."""
     ports: Mapping[int, Mapping[int, int]]
     """Port key -> the slots on which it is in use. Valid until the state changes."""
@@ -46,21 +46,21 @@ class World(Struct, frozen=True):
     """(key, value) -> the slots with that label."""
     taints: Mapping[Taint, Mapping[int, object]] = {}
     """Taint -> the slots with that taint."""
-    crowd: Crowd | None = None
+    workloads: WorkloadIndex | None = None
     """The existing workloads. None while no job has pod affinity or spread rules."""
     topology: Topology | None = None
     """The cached topology of `labels`. None means that it must be computed."""
-    room: Room | None = None
+    capacities: NodeCapacities | None = None
     """The live amounts, for incremental updates. None for a static view."""
     largest: ByResource = ()
     """The physical capacity for `RESOURCES`, which limits a single request. Empty means the same as `capacity`."""
-    own: Flags | None = None
+    local: Mask | None = None
     """The nodes of the planner's own shard, which are preferred. None for no preference."""
-    chosen: Mapping[str, str] = {}
+    profile_names: Mapping[str, str] = {}
     """Namespace -> profile name. The key "" is the cluster default."""
     profiles: Mapping[str, Profile] = {}
     """The available profiles by name, including plugins."""
-    usual: Sequence[tuple[int, int, int]] = ()
+    gpu_demand: Sequence[tuple[int, int, int]] = ()
     """Typical GPU requests as (millicores, thousandths of a GPU, count)."""
     removed: int = 0
     """The number of slots of removed nodes."""
@@ -86,8 +86,8 @@ class PlacementRequest(Struct, frozen=True):
     selector: tuple[tuple[str, str], ...] = ()
     """Labels that the node must have."""
     tolerations: tuple[Toleration, ...] = ()
-    rules: Rules = NO_RULES
-    newcomer: Newcomer = NOBODY
+    rules: PlacementRules = NO_RULES
+    incoming: IncomingWorkload = NO_WORKLOAD
     """The allocation as affinity and spread rules see it."""
     gpu_thousandths: int = 0
     """Whole GPUs, or a share of one."""
@@ -97,19 +97,19 @@ class PlacementRequest(Struct, frozen=True):
     profile: str = ""
     """The job's own profile. Empty means that of its namespace or the cluster."""
 
-    def lacks(self, world: World) -> bool:
+    def needs_unknown_resource(self, view: ClusterView) -> bool:
         """Return whether the request needs a named resource that no node has."""
-        return any(name not in world.resources for name in self.extended)
+        return any(name not in view.resources for name in self.extended)
 
 
-class Stock(Struct, frozen=True):
+class NodeBatch(Struct, frozen=True):
     """The capacity and usage of a subset of the nodes."""
 
     capacity: ByResource
     used: ByResource
     gpus: Int64s | None = None
     """(nodes, devices): thousandths left of each GPU; None where no node has any."""
-    usual: UsualWork | None = None
+    fragmentation: FragmentationModel | None = None
     """Set if the nodes have GPUs and the profile scores them."""
     resources: Sequence[str] = ()
     """The resource names."""
@@ -118,7 +118,7 @@ class Stock(Struct, frozen=True):
     slots: slice | Int64s = slice(None)
 
 
-Parts = dict[str, Int64s]
+ScoreParts = dict[str, Int64s]
 
 
 class Profile(Struct, frozen=True):
@@ -129,25 +129,25 @@ class Profile(Struct, frozen=True):
     """The weights of all parts. Their sum must stay below 2,800, so that totals fit in 28 bits
     (`scores.FIT_THRESHOLD`).
     """
-    judge: Callable[[Stock, PlacementRequest], Parts]
+    score_nodes: Callable[[NodeBatch, PlacementRequest], ScoreParts]
     """Computes the parts that depend on free capacity. Each node is scored independently."""
-    own: int
+    local_bonus: int
     """The hidden bonus for nodes in the planner's own shard. It is less than the cost of a soft taint. With job-spread,
     it applies only to nodes without an attempt of the job.
     """
-    live: Callable[[Any, Any, Any], Any] | None = None
+    dynamic_total: Callable[[Any, Any, Any], Any] | None = None
     """A fast form of `score_nodes`, less `static_total`, for arrays or scalars. Takes both results of `scores.free` and
     the request's own skew. None means that `score_nodes` must be called.
     """
-    rest: Callable[[Int32s], Int32s] | None = None
+    static_total: Callable[[Int32s], Int32s] | None = None
     """The part of the total that no allocation changes, from the request's weighted size."""
     packs: bool = False
     """Whether the profile fills nodes. On small clusters, all planners then ignore shards and fill the same nodes."""
-    sees_gpus: bool = False
+    scores_gpus: bool = False
     """Whether `score_nodes` scores GPUs."""
-    about: Callable[[PlacementRequest], Hashable] = lambda request: None
+    cache_key: Callable[[PlacementRequest], Hashable] = lambda request: None
     """Returns what `score_nodes` and `filter_nodes` read from a request, apart from its amounts."""
-    admits: Callable[[Stock, PlacementRequest], Flags] | None = None
+    filter_nodes: Callable[[NodeBatch, PlacementRequest], Mask] | None = None
     """Returns the nodes that may be used, regardless of free capacity. None allows all."""
 
     @property
@@ -155,7 +155,7 @@ class Profile(Struct, frozen=True):
         """Whether the profile spreads a job's allocations over nodes."""
         return "job-spread" in self.weights
 
-    def total(self, parts: Parts) -> Int64s:
+    def total(self, parts: ScoreParts) -> Int64s:
         """Return the weighted sum of some parts."""
         total: Int64s = reduce(add, (self.weights[name] * values for name, values in parts.items()))
         return total

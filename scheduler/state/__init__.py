@@ -7,12 +7,12 @@ from scheduler.state.results import (
     NodeResult,
     OwnersResult,
     PlanResult,
-    Refusal,
+    RejectedPlacement,
     Result,
     StatusResult,
     StopsResult,
 )
-from scheduler.state.state import State
+from scheduler.state.state import FSM
 
 __all__ = [
     "Change",
@@ -20,10 +20,10 @@ __all__ = [
     "NodeResult",
     "OwnersResult",
     "PlanResult",
-    "Refusal",
+    "RejectedPlacement",
     "Registration",
     "Result",
-    "State",
+    "FSM",
     "StatusResult",
     "StopsResult",
 ]

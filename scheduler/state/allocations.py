@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from scheduler.lifecycle import HOLDING, LIVE, TRANSITIONS, Happening
+from scheduler.lifecycle import HOLDING, LIVE, TRANSITIONS, AttemptEvent
 from scheduler.model import AllocationState, Capacity, Exit, GpuShare
 from scheduler.state.columns import Int64s, Table, fill
 from scheduler.state.paged import Objects, Section
@@ -25,23 +25,23 @@ UNKNOWN_CODE: Final = STATE_CODE[AllocationState.UNKNOWN]
 PLACED_CODE: Final = STATE_CODE[AllocationState.PLACED]
 RUNNING_CODE: Final = STATE_CODE[AllocationState.RUNNING]
 NONE: Final = -1
-_NOTHING: Final[dict[str, int]] = {}
+_NO_RESOURCES: Final[dict[str, int]] = {}
 
 
-def _flags(*states: AllocationState) -> NDArray[np.bool_]:
+def _state_mask(*states: AllocationState) -> NDArray[np.bool_]:
     """Return a lookup array that says, for each state code, whether it is one of `states`."""
     flags = np.zeros(len(STATES), dtype=np.bool_)
     flags[[STATE_CODE[state] for state in states]] = True
     return flags
 
 
-IS_LIVE: Final = _flags(*LIVE)
-IS_HOLDING: Final = _flags(*HOLDING)
-IS_STOPPABLE: Final = _flags(
+IS_LIVE: Final = _state_mask(*LIVE)
+IS_HOLDING: Final = _state_mask(*HOLDING)
+IS_STOPPABLE: Final = _state_mask(
     *(
         state
         for state in LIVE
-        if TRANSITIONS[state, Happening.STOP_ORDERED] is AllocationState.STOPPING
+        if TRANSITIONS[state, AttemptEvent.STOP_ORDERED] is AllocationState.STOPPING
         and state is not AllocationState.STOPPING
     )
 )
@@ -118,7 +118,7 @@ class AttemptTable:
         """Set the state. The caller has checked the transition."""
         self._state[row] = STATE_CODE[state]
 
-    def standing(self, row: int) -> AllocationState:
+    def effective_state(self, row: int) -> AllocationState:
         """Return the state to use for transitions: an unknown attempt with a committed stop counts as stopping."""
         code = self._state[row]
         stopping = code == UNKNOWN_CODE and self.stop_index[row] > 0
@@ -130,9 +130,9 @@ class AttemptTable:
 
     def may_run(self, row: int) -> bool:
         """Return whether the attempt is running, or probably running, and has no stop order."""
-        return self._state[row] == RUNNING_CODE or bool(self.untold(np.array([row]))[0])
+        return self._state[row] == RUNNING_CODE or bool(self.unreported(np.array([row]))[0])
 
-    def untold(self, rows: Int64s) -> NDArray[np.bool_]:
+    def unreported(self, rows: Int64s) -> NDArray[np.bool_]:
         """Return which attempts are on a node that returned after being lost and has not reported them yet."""
         found: NDArray[np.bool_] = self.states(rows) == UNKNOWN_CODE
         found &= (self.lost_index.gather(rows) == 0) & (self.stop_index.gather(rows) == 0)
@@ -153,7 +153,7 @@ class AttemptTable:
 
     def need(self, row: int) -> Capacity:
         """Return the resources allocated to an attempt."""
-        extended = self.extended.get(row, _NOTHING)
+        extended = self.extended.get(row, _NO_RESOURCES)
         return Capacity(self._cpu[row], self._memory[row], self._pids[row], self._storage[row], extended)
 
     def amounts(self, rows: Int64s) -> list[Int64s]:
@@ -250,12 +250,12 @@ class AttemptTable:
 
     def snapshot(self) -> AttemptTable:
         """Return a copy-on-write snapshot in O(pages)."""
-        still = AttemptTable(self.table.snapshot())
-        still.ports, still.extended, still.gpus = (
+        frozen = AttemptTable(self.table.snapshot())
+        frozen.ports, frozen.extended, frozen.gpus = (
             self.ports.snapshot(), self.extended.snapshot(), self.gpus.snapshot()
         )  # fmt: skip
-        still.cgroups, still.exits = self.cgroups.snapshot(), self.exits.snapshot()
-        return still
+        frozen.cgroups, frozen.exits = self.cgroups.snapshot(), self.exits.snapshot()
+        return frozen
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""

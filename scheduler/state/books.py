@@ -12,25 +12,25 @@ import numpy as np
 from msgspec.structs import replace
 
 from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import taken_by
+from scheduler.engine.shares import allocation_usage
 from scheduler.evaluations import due_ms
 from scheduler.lifecycle import (
     HOLDING,
     LIVE,
     STABLE_AFTER_MS,
-    Happening,
-    happening_of,
+    AttemptEvent,
+    exit_event,
     next_state,
 )
-from scheduler.model import ONCE, AllocationState, Exit, ExitReason
+from scheduler.model import NO_CRON, AllocationState, Exit, ExitReason
 from scheduler.state.allocations import IS_HOLDING, IS_LIVE, IS_STOPPABLE, NONE, UNKNOWN_CODE, AttemptTable
 from scheduler.state.budgets import Budgets
 from scheduler.state.clients import SessionTable
 from scheduler.state.columns import Int64s
 from scheduler.state.failures import Failures
-from scheduler.state.jobs import JobRecord, JobTable, is_index, taken_shown
+from scheduler.state.jobs import JobRecord, JobTable, is_ordinal, resource_fields_of
 from scheduler.state.locks import LockTable
-from scheduler.state.moves import Moves
+from scheduler.state.moves import Migrations
 from scheduler.state.namespaces import NamespaceTable
 from scheduler.state.nodes import NodeTable
 from scheduler.state.nominations import Nomination, Nominations
@@ -42,12 +42,12 @@ from scheduler.state.results import Change
 from scheduler.state.shards import ShardTable
 
 _UNKNOWN: Final = AllocationState.UNKNOWN
-_STARTED: Final = Happening.STARTED
+_STARTED: Final = AttemptEvent.STARTED
 """Cached because looking up an enum member is as slow as a call."""
 LOST_EXIT = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node was rebooted")
 
 
-class Books:
+class StateStore:
     """All tables of the replicated state."""
 
     def __init__(self) -> None:
@@ -57,14 +57,14 @@ class Books:
         self.attempts = AttemptTable()
         self.shards = ShardTable()
         self.nominations = Nominations()
-        self.rules = 0
+        self.command_version = 0
         """The version of the command being applied. A future change of behaviour must branch on it."""
         self.clients = SessionTable()
         self.locks = LockTable()
         self.namespaces = NamespaceTable()
         self.profiles = ProfileTable()
         self.reservations = Reservations(self.jobs, self.nodes)
-        self.moves = Moves(self.jobs, self.attempts)
+        self.moves = Migrations(self.jobs, self.attempts)
         self.failures = Failures(self.jobs, self.attempts)
         self.budgets = Budgets(self.jobs, self.attempts)
 
@@ -77,7 +77,7 @@ class Books:
         """Return the job and ordinal of an allocation id, or (None, 0) if there is no such job."""
         name, _, index = allocation.rpartition(".")
         job = self.jobs.by_id.get(name)
-        return (None, 0) if job is None or not is_index(index) else (job, int(index))
+        return (None, 0) if job is None or not is_ordinal(index) else (job, int(index))
 
     def is_live(self, row: int) -> bool:
         """Return whether the attempt exists and still holds capacity."""
@@ -100,31 +100,31 @@ class Books:
         )  # fmt: skip
         attempts.replaceable[row] = int(job.spec.workload.on_disconnect == "replace")
         if before != NONE:
-            self._follow(job, before, row, index)
+            self._inherit_from(job, before, row, index)
         job.newest[ordinal] = row
-        backing_off = job.waiting.backing_off()
-        job.waiting.discard(ordinal)
-        if backing_off or not job.waiting.ready_count():  # otherwise the job's place in the queue is unchanged
-            self.jobs.note_waiting(job)
+        backing_off = job.pending.backing_off()
+        job.pending.discard(ordinal)
+        if backing_off or not job.pending.ready_count():  # otherwise the job's place in the queue is unchanged
+            self.jobs.update_queue(job)
         job.count_on(slot, 1)
-        self.jobs.crowd.grew(job.id, slot)
-        self.nodes.book(slot, row, index, job.need, job.ports, job.spec.priority)
+        self.jobs.workloads.record_change(job.id, slot)
+        self.nodes.allocate(slot, row, index, job.need, job.ports, job.spec.priority)
         self.nominations.drop(job.number, ordinal)
         self.reservations.end(job)
-        if job.standing.gang_incomplete_ms:
-            job.standing = replace(job.standing, gang_incomplete_ms=0)
+        if job.status.gang_incomplete_ms:
+            job.status = replace(job.status, gang_incomplete_ms=0)
             self.jobs.save(job)
         if job.spec.gpu_thousandths:
-            attempts.gpus[row] = self.nodes.gpus.take(slot, job.spec.gpu_thousandths)
-        self.namespaces.usage.take(job.namespace, job.takes)
+            attempts.gpus[row] = self.nodes.gpus.allocate(slot, job.spec.gpu_thousandths)
+        self.namespaces.usage.add(job.namespace, job.usage)
         self.nodes.touch(slot, index)
         return row
 
-    def _follow(self, job: JobRecord, before: int, row: int, index: int) -> None:
+    def _inherit_from(self, job: JobRecord, before: int, row: int, index: int) -> None:
         """Carry failure counts over from the previous attempt, and supersede that attempt if it is still live."""
         attempts = self.attempts
-        goes_on = job.is_present(attempts.version[before], attempts.epoch[before])
-        if goes_on and not attempts.stop_index[before]:
+        same_run = job.is_current(attempts.version[before], attempts.epoch[before])
+        if same_run and not attempts.stop_index[before]:
             attempts.streak[row], attempts.failures[row] = attempts.streak[before], attempts.failures[before]
         if self.is_live(before):
             self._supersede(before, index)
@@ -148,7 +148,7 @@ class Books:
         """Order the live attempts among these rows to stop."""
         if not len(rows):
             return
-        self.jobs.eased += 1
+        self.jobs.unblock_events += 1
         for row in rows[self.attempts.states(rows) == UNKNOWN_CODE].tolist():
             self._supersede(row, index)
         rows = rows[IS_STOPPABLE[self.attempts.states(rows)]]
@@ -158,22 +158,22 @@ class Books:
         for slot in np.unique(self.attempts.node.gather(rows)).tolist():
             self.nodes.touch_stops(slot, index)
 
-    def rank(self, job: JobRecord) -> None:
+    def update_priority(self, job: JobRecord) -> None:
         """Apply the job's current priority to its live attempts.
 
         Otherwise they could be preempted by a job of lower priority, or by the job's own new allocations.
         """
-        attempts, levels, priority = self.attempts, self.nodes.levels, job.spec.priority
+        attempts, levels, priority = self.attempts, self.nodes.by_priority, job.spec.priority
         rows = job.newest[job.newest != NONE]
         rows = rows[IS_LIVE[attempts.states(rows)] & (attempts.priority.gather(rows) != priority)]
         for row in rows.tolist():
             slot, amounts = attempts.node[row], self.nodes.vector(attempts.need(row))
             levels.free(slot, attempts.priority[row], row, amounts)
-            levels.book(slot, priority, row, amounts)
+            levels.allocate(slot, priority, row, amounts)
         attempts.priority.scatter(rows, priority)
-        self.jobs.eased += 1
+        self.jobs.unblock_events += 1
 
-    def idle(self, job: JobRecord, first: int, end: int) -> list[int]:
+    def idle_ordinals(self, job: JobRecord, first: int, end: int) -> list[int]:
         """Return the ordinals in ``[first, end)`` whose newest attempt does not block a new one."""
         rows = job.newest[first:end]
         if not len(rows):
@@ -187,22 +187,22 @@ class Books:
         """Record the node's report that an attempt is running."""
         attempts = self.attempts
         was_unknown = attempts.state(row) is _UNKNOWN
-        after = next_state(attempts.standing(row), _STARTED)
+        after = next_state(attempts.effective_state(row), _STARTED)
         assert after is not None, "a live attempt may be reported running"
         attempts.set_state(row, after)
         if attempts.started_ms[row] == 0:
             attempts.started_ms[row] = time_ms
-        if self.jobs.guarded and attempts.job[row] in self.jobs.guarded:
-            self.jobs.eased += 1
+        if self.jobs.budgeted and attempts.job[row] in self.jobs.budgeted:
+            self.jobs.unblock_events += 1
         if was_unknown:
             attempts.lost_index[row] = 0
-            self.reconsider(self.job_of(row), attempts.ordinal[row])
+            self.update_pending(self.job_of(row), attempts.ordinal[row])
 
     def end(self, row: int, end: Exit, *, index: int, time_ms: int) -> Change:
         """Record that an attempt has ended. This is the only operation that frees capacity."""
         attempts = self.attempts
         job, ordinal, slot = self.job_of(row), attempts.ordinal[row], attempts.node[row]
-        after = next_state(attempts.standing(row), happening_of(end))
+        after = next_state(attempts.effective_state(row), exit_event(end))
         assert after is not None, "only live attempts end"
         attempts.set_state(row, after)
         attempts.lost_index[row] = 0
@@ -211,28 +211,28 @@ class Books:
         self._count_end(row, after, time_ms)
         self.failures.record(job, row)
         if attempts.version[row] >= job.revision_start:  # it has the job's current requests
-            need, ports, takes, told = job.need, job.ports, job.takes, job.takes_shown
+            need, ports, usage, fields = job.need, job.ports, job.usage, job.resource_fields
         else:
-            need, ports, takes = attempts.need(row), attempts.ports.get(row, ()), self.taken_by(row)
-            told = taken_shown(need, ports)
-        told = told | self.gpus_shown(row)
-        self.nodes.unbook(slot, row, need, ports, attempts.priority[row])
-        self.nodes.gpus.give_back(slot, attempts.gpus.get(row))
-        self.namespaces.usage.take(job.namespace, takes, -1)
+            need, ports, usage = attempts.need(row), attempts.ports.get(row, ()), self.usage_of(row)
+            fields = resource_fields_of(need, ports)
+        fields = fields | self.gpu_fields(row)
+        self.nodes.release(slot, row, need, ports, attempts.priority[row])
+        self.nodes.gpus.release(slot, attempts.gpus.get(row))
+        self.namespaces.usage.add(job.namespace, usage, -1)
         self.nodes.touch(slot, index)
         job.count_on(slot, -1)
-        self.jobs.crowd.grew(job.id, slot, -1)
-        self.jobs.eased += 1  # lower-priority work may take the capacity before a planner sees it free
-        change = self._released(job, row, index, told, f"{after}: {end.reason}")
+        self.jobs.workloads.record_change(job.id, slot, -1)
+        self.jobs.unblock_events += 1  # lower-priority work may take the capacity before a planner sees it free
+        change = self._release_event(job, row, index, fields, f"{after}: {end.reason}")
         self._after_end(job, ordinal, time_ms)
-        if job.spec.gang and ordinal in job.waiting and job.newest_row(ordinal) == row:
+        if job.spec.gang and ordinal in job.pending and job.newest_row(ordinal) == row:
             self._hold_capacity(job, row)
         return change
 
     def _hold_capacity(self, job: JobRecord, row: int) -> None:
         """Keep an ended gang member's capacity for its next attempt, unless the cluster took it away."""
         attempts, slot = self.attempts, self.attempts.node[row]
-        is_updated = job.standing.rolls and attempts.version[row] < job.revision_start
+        is_updated = job.status.rolling_out and attempts.version[row] < job.revision_start
         if is_updated or not attempts.stop_index[row]:
             generation = self.nodes.entries[slot].generation
             self.nominations.put(job.number, Nomination(attempts.ordinal[row], slot, generation, job.version, True))
@@ -242,7 +242,7 @@ class Books:
         """Return whether a gang member is stopping on a node that is not lost, and so will be pending soon."""
         attempts = self.attempts
         return job.live > 0 and any(
-            row != NONE and attempts.standing(row) is AllocationState.STOPPING and not attempts.lost_index[row]
+            row != NONE and attempts.effective_state(row) is AllocationState.STOPPING and not attempts.lost_index[row]
             for row in job.newest[: job.replicas].tolist()
         )
 
@@ -259,7 +259,7 @@ class Books:
     def _after_end(self, job: JobRecord, ordinal: int, time_ms: int) -> None:
         if ordinal >= job.replicas:
             self.forget(job, ordinal)
-        self.reconsider(job, ordinal)
+        self.update_pending(job, ordinal)
         self.note_finished(job, time_ms)
 
     def forget(self, job: JobRecord, ordinal: int) -> None:
@@ -271,9 +271,9 @@ class Books:
 
     def note_finished(self, job: JobRecord, time_ms: int) -> None:
         """Update `jobs.finished`. A job is finished if it has no live or pending allocations and will get none."""
-        idle = job.live == 0 and not len(job.waiting) and not job.quarantine
-        ends = job.spec.cron == ONCE and (job.replicas > 0 or job.spec.workload.kind == "batch")
-        if idle and (job.stopped or ends):
+        idle_ordinals = job.live == 0 and not len(job.pending) and not job.quarantine
+        ends = job.spec.cron == NO_CRON and (job.replicas > 0 or job.spec.workload.kind == "batch")
+        if idle_ordinals and (job.stopped or ends):
             self.jobs.finished.setdefault(job.number, time_ms)
         else:
             self.jobs.finished.pop(job.number, None)
@@ -291,34 +291,34 @@ class Books:
                  self.namespaces, self.profiles, self.reservations, self.pools, self.moves, self.failures)  # fmt: skip
         return {name: section for part in parts for name, section in part.sections().items()}
 
-    def reconsider(self, job: JobRecord, ordinal: int) -> None:
+    def update_pending(self, job: JobRecord, ordinal: int) -> None:
         """Add the allocation to the pending queue or remove it, according to its newest attempt."""
         due = due_ms(job, self.attempts, ordinal)
         if due is None:
-            job.waiting.discard(ordinal)
+            job.pending.discard(ordinal)
         else:
-            job.waiting.add(ordinal, due)
-        self.jobs.note_waiting(job)
+            job.pending.add(ordinal, due)
+        self.jobs.update_queue(job)
 
     def job_of(self, row: int) -> JobRecord:
         """Return the job of an attempt."""
         return self.jobs.by_number[self.attempts.job[row]]
 
-    def taken_by(self, row: int) -> Amounts:
+    def usage_of(self, row: int) -> Amounts:
         """Return what an attempt is charged to its namespace."""
         held = self.attempts.gpus.get(row)
-        return taken_by(self.attempts.need(row), 0 if held is None else held.thousandths * len(held.devices))
+        return allocation_usage(self.attempts.need(row), 0 if held is None else held.thousandths * len(held.devices))
 
     def allocation_of(self, row: int) -> str:
         """Return the allocation id of an attempt."""
         return self.job_of(row).allocation(self.attempts.ordinal[row])
 
-    def gpus_shown(self, row: int) -> dict[str, Any]:
+    def gpu_fields(self, row: int) -> dict[str, Any]:
         """Return the trace fields for an attempt's GPUs, if it has any."""
         held = self.attempts.gpus.get(row)
         return {} if held is None else {"gpus": {"devices": list(held.devices), "thousandths": held.thousandths}}
 
-    def _released(self, job: JobRecord, row: int, index: int, taken: dict[str, Any], why: str) -> Change:
+    def _release_event(self, job: JobRecord, row: int, index: int, resources: dict[str, Any], why: str) -> Change:
         """Return the `place` trace event for an ended attempt. `resources` describes what it held."""
         attempts = self.attempts
         fields: dict[str, Any] = {
@@ -329,7 +329,7 @@ class Books:
             "job": job.id,
             "node": self.nodes.names[attempts.node[row]],
             "epoch": attempts.epoch[row],
-            **taken,
+            **resources,
             "by": "",
             "why": why,
         }

@@ -19,14 +19,14 @@ from scheduler.state.columns import Int64s
 from scheduler.state.jobs import JobRecord, JobTable
 
 
-class Standing(Struct, frozen=True):
+class BudgetStatus(Struct, frozen=True):
     """A job's available and required allocations. Without a budget, none are required."""
 
     available: int
     needed: int
 
     @property
-    def spare(self) -> int:
+    def allowed(self) -> int:
         """How many more allocations may be stopped."""
         return max(0, self.available - self.needed)
 
@@ -41,70 +41,70 @@ class Budgets:
         self._jobs = jobs
         self._attempts = attempts
 
-    def standing(self, job: JobRecord) -> Standing:
+    def status(self, job: JobRecord) -> BudgetStatus:
         """Return the job's current budget status."""
         rows = job.newest[: job.replicas]
         rows = rows[rows != NONE]
-        return Standing(int((self._attempts.states(rows) == RUNNING_CODE).sum()), job.spec.available_min)
+        return BudgetStatus(int((self._attempts.states(rows) == RUNNING_CODE).sum()), job.spec.available_min)
 
-    def taken_from(self, rows: Iterable[int]) -> dict[int, list[int]]:
+    def charged_rows(self, rows: Iterable[int]) -> dict[int, list[int]]:
         """Return the attempts whose stop would use a budget, by job number. `NONE` rows are ignored."""
-        taken: dict[int, list[int]] = {}
-        guarded = self._jobs.guarded
-        for row in rows if guarded else ():
-            if row != NONE and (job := self._attempts.job[row]) in guarded and self._attempts.may_run(row):
-                taken.setdefault(job, []).append(row)
-        return taken
+        charged: dict[int, list[int]] = {}
+        budgeted = self._jobs.budgeted
+        for row in rows if budgeted else ():
+            if row != NONE and (job := self._attempts.job[row]) in budgeted and self._attempts.may_run(row):
+                charged.setdefault(job, []).append(row)
+        return charged
 
-    def broken_by(self, rows: Iterable[int]) -> str:
+    def violation(self, rows: Iterable[int]) -> str:
         """Describe the budget that stopping these attempts would violate, or return ""."""
-        for number, ours in self.taken_from(rows).items():
+        for number, job_rows in self.charged_rows(rows).items():
             job = self._jobs.by_number[number]
-            if len(ours) > (now := self.standing(job)).spare:
+            if len(job_rows) > (now := self.status(job)).allowed:
                 return f"the disruption budget of {job.id}: {now}"
         return ""
 
-    def held(self) -> Held | None:
+    def protected(self) -> ProtectedAttempts | None:
         """Return the attempts that exhausted budgets protect, or None if no job has a budget."""
-        if not self._jobs.guarded:
+        if not self._jobs.budgeted:
             return None
-        rows, spare = self._guarded()
-        return self._held(rows[spare <= 0])
+        rows, allowed = self._budgeted_rows()
+        return self._protected(rows[allowed <= 0])
 
-    def held_back(self, priority: int, *, anywhere: bool = False) -> Held | None:
+    def protected_below(self, priority: int, *, anywhere: bool = False) -> ProtectedAttempts | None:
         """Return the attempts below `priority` that must stay on each node even if the whole budget is spent there.
 
         With `anywhere`, the budget is spent across all nodes instead. The result is None if no job has a budget.
         """
-        if not self._jobs.guarded:
+        if not self._jobs.budgeted:
             return None
-        rows, spare = self._guarded()
+        rows, allowed = self._budgeted_rows()
         below = self._attempts.priority.gather(rows) < priority
-        rows, spare = rows[below], spare[below]
+        rows, allowed = rows[below], allowed[below]
         place = self._attempts.job.gather(rows) << 32
         if not anywhere:
             place |= self._attempts.node.gather(rows)
         order = np.lexsort((self._attempts.priority.gather(rows), place))  # lowest priority first within each group
         _, first, group = np.unique(place[order], return_index=True, return_inverse=True)
-        return self._held(rows[order][np.arange(len(rows)) - first[group] >= spare[order]])
+        return self._protected(rows[order][np.arange(len(rows)) - first[group] >= allowed[order]])
 
-    def _guarded(self) -> tuple[Int64s, Int64s]:
+    def _budgeted_rows(self) -> tuple[Int64s, Int64s]:
         """Return the running attempts of jobs with a budget, and for each how many stops its job allows."""
-        guarded, rows = self._jobs.guarded, self._attempts.running_rows()
+        budgeted, rows = self._jobs.budgeted, self._attempts.running_rows()
         jobs = self._attempts.job.gather(rows)
         needed = np.zeros(self._jobs.next_number, dtype=np.int64)
-        needed[list(guarded)] = list(guarded.values())
-        spare = np.maximum(np.bincount(jobs, minlength=len(needed)) - needed, 0)
+        needed[list(budgeted)] = list(budgeted.values())
+        allowed = np.maximum(np.bincount(jobs, minlength=len(needed)) - needed, 0)
         has_budget = needed[jobs] > 0
-        return rows[has_budget], spare[jobs[has_budget]]
+        return rows[has_budget], allowed[jobs[has_budget]]
 
-    def _held(self, rows: Int64s) -> Held:
+    def _protected(self, rows: Int64s) -> ProtectedAttempts:
         attempts = self._attempts
         columns = (attempts.job.gather(rows), attempts.node.gather(rows), attempts.priority.gather(rows))
-        return Held(rows, *columns, attempts.amounts(rows))
+        return ProtectedAttempts(rows, *columns, attempts.amounts(rows))
 
 
-class Held:
+class ProtectedAttempts:
     """Attempts that disruption budgets protect.
 
     Used only to shortlist nodes and to explain decisions, because it ignores named resources.
@@ -125,7 +125,7 @@ class Held:
             np.add.at(total, self._node[low], amounts[low])
         return found
 
-    def keeps(self, rows: Int64s) -> NDArray[np.bool_]:
+    def contains(self, rows: Int64s) -> NDArray[np.bool_]:
         """Return which of these rows are protected."""
         return np.isin(rows, self._rows)
 

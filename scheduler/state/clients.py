@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from scheduler import outcomes
 from scheduler.commands import EndSessions, Once, OpenSession
 from scheduler.state.locks import LockTable
-from scheduler.state.named import Named
+from scheduler.state.named import NamedRows
 from scheduler.state.paged import Objects, Section
 from scheduler.state.results import Change, Result, SessionResult
 
@@ -41,7 +41,7 @@ class SessionRow(Struct, frozen=True, array_like=True):
     opened_ms: int
 
 
-class Answered(Struct, frozen=True, array_like=True):
+class CachedResponse(Struct, frozen=True, array_like=True):
     """The serial and encoded result of an applied request."""
 
     serial: int
@@ -52,8 +52,8 @@ class SessionTable:
     """The open sessions."""
 
     def __init__(self) -> None:
-        self.named: Named[SessionRow] = Named(SessionRow, lambda row: row.session)
-        self.answers: Objects[Answered] = Objects(Answered)
+        self.named: NamedRows[SessionRow] = NamedRows(SessionRow, lambda row: row.session)
+        self.responses: Objects[CachedResponse] = Objects(CachedResponse)
         """Keyed by session number * `WINDOW` + slot."""
 
     def __len__(self) -> int:
@@ -79,18 +79,18 @@ class SessionTable:
     def forget(self, session: str) -> None:
         """Remove a session and its cached responses."""
         first = self.named.remove(session) * WINDOW
-        for place in range(first, first + WINDOW):
-            self.answers.discard(place)
+        for slot in range(first, first + WINDOW):
+            self.responses.discard(slot)
 
-    def read_back(self) -> None:
+    def rebuild(self) -> None:
         """Rebuild the name index after loading, in the order in which the sessions were opened."""
-        self.named.read_back()
+        self.named.rebuild()
         opened = sorted(self.named.number_of.items(), key=lambda item: self.named.rows[item[1]].opened_index)
         self.named.number_of = dict(opened)
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"clients/sessions": self.named.rows, "clients/answers": self.answers}
+        return {"clients/sessions": self.named.rows, "clients/answers": self.responses}
 
 
 def open_session(sessions: SessionTable, index: int, command: OpenSession) -> SessionResult:
@@ -117,39 +117,39 @@ def end_sessions(sessions: SessionTable, locks: LockTable, index: int, command: 
     return Result(index=index, changes=tuple(changes))
 
 
-def once(sessions: SessionTable, index: int, command: Once, carry_out: Callable[[], Result]) -> Result:
+def apply_once(sessions: SessionTable, index: int, command: Once, execute: Callable[[], Result]) -> Result:
     """Apply a session's request, or return the cached response if it was applied before."""
     number = sessions.named.number_of.get(command.session)
     if number is None:
-        return _refused(
+        return _rejected_request(
             index, "session-expired", f"the session {command.session} is over",
             "an earlier try may have taken effect: check its outcome, then open a new session",
         )  # fmt: skip
-    place = number * WINDOW + command.serial % WINDOW
-    known = sessions.answers.get(place)
-    if known is not None and known.serial == command.serial:
-        return outcomes.decode_result(known.result)
-    if known is not None and known.serial > command.serial:
-        return _refused(
+    slot = number * WINDOW + command.serial % WINDOW
+    cached = sessions.responses.get(slot)
+    if cached is not None and cached.serial == command.serial:
+        return outcomes.decode_result(cached.result)
+    if cached is not None and cached.serial > command.serial:
+        return _rejected_request(
             index, "answer-forgotten", f"request {command.serial} is older than the last {WINDOW} of its session",
             "use increasing serials, and retry only requests that have no response",
         )  # fmt: skip
-    if known is None and len(sessions.answers) >= ANSWERS_MAX:
-        return _refused(
+    if cached is None and len(sessions.responses) >= ANSWERS_MAX:
+        return _rejected_request(
             index, "too-many-answers", f"{ANSWERS_MAX} responses are cached for client sessions",
             "close sessions that are not needed",
         )  # fmt: skip
-    result = carry_out()
-    sessions.answers[place] = Answered(command.serial, outcomes.encode_result(result))
-    return replace(result, changes=tuple(_told(command, change) for change in result.changes))
+    result = execute()
+    sessions.responses[slot] = CachedResponse(command.serial, outcomes.encode_result(result))
+    return replace(result, changes=tuple(_tag_with_request(command, change) for change in result.changes))
 
 
-def _told(command: Once, change: Change) -> Change:
+def _tag_with_request(command: Once, change: Change) -> Change:
     """Tag a trace event with its request, so that checkers can verify that no request is applied twice."""
     kind, fields = change
     caused: dict[str, Any] = {"session": command.session, "serial": command.serial}
     return kind, {**fields, "request": caused}
 
 
-def _refused(index: int, code: str, message: str, hint: str) -> Result:
+def _rejected_request(index: int, code: str, message: str, hint: str) -> Result:
     return Result(index=index, code=code, message=message, hint=hint)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from scheduler.commands import Collect
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.jobs import JobRecord
 from scheduler.state.results import Change, CollectResult
 
@@ -16,27 +16,27 @@ COLLECTED_AT_ONCE: Final = 2_048
 """The most allocations that one command collects, unless a single job has more."""
 
 
-def due(books: Books, now_ms: int) -> Collect | None:
+def gc_due(store: StateStore, now_ms: int) -> Collect | None:
     """Return the Collect command to propose at `now_ms` (Unix milliseconds), or None if there is no garbage."""
     command = Collect(max(0, now_ms - FINISHED_KEPT_MS), FINISHED_KEPT, COLLECTED_AT_ONCE, now_ms)
-    return command if _garbage(books, command) else None
+    return command if _garbage(store, command) else None
 
 
-def collect(books: Books, index: int, command: Collect) -> CollectResult:
+def collect(store: StateStore, index: int, command: Collect) -> CollectResult:
     """Garbage collect finished jobs with their attempts and request ids. Finished jobs hold no capacity."""
     changes: list[Change] = []
     collected = []
-    for job in _garbage(books, command):
-        books.remove_job(job)
+    for job in _garbage(store, command):
+        store.remove_job(job)
         collected.append(job.id)
         fields = {"do": "collect", "index": index, "job": job.id, "version": job.version}
-        changes.append(("job", fields | {"rows": books.attempts.table.rows_used()}))
+        changes.append(("job", fields | {"rows": store.attempts.table.rows_used()}))
     return CollectResult(index=index, jobs=tuple(collected), changes=tuple(changes))
 
 
-def _garbage(books: Books, command: Collect) -> list[JobRecord]:
+def _garbage(store: StateStore, command: Collect) -> list[JobRecord]:
     """Return the jobs that the command collects, longest finished first."""
-    jobs = books.jobs
+    jobs = store.jobs
     kept = sum(_weight(jobs.by_number[number]) for number in jobs.finished)
     found: list[JobRecord] = []
     taken = 0

@@ -46,7 +46,7 @@ class Column:
         try:
             self._cells[page][cell] = value
         except TypeError:  # the page is frozen; checking before every write would cost more
-            self._own(page)
+            self._make_writable(page)
             self._cells[page][cell] = value
 
     def pages(self) -> int:
@@ -60,7 +60,7 @@ class Column:
         pages = self._pages[: (rows - 1) // PAGE_ROWS + 1]
         return np.concatenate(pages)[:rows]
 
-    def few(self, rows: Iterable[int]) -> list[int]:
+    def values_at(self, rows: Iterable[int]) -> list[int]:
         """Return the values of a few rows as Python integers."""
         cells, within = self._cells, PAGE_ROWS - 1
         return [cells[row // PAGE_ROWS][row & within] for row in rows]
@@ -70,7 +70,7 @@ class Column:
         if len(self._pages) == 1:
             return self._pages[0][rows]
         if len(rows) <= _FEW:
-            return np.array(self.few(rows.tolist()), dtype=np.int64)
+            return np.array(self.values_at(rows.tolist()), dtype=np.int64)
         out = np.empty(len(rows), dtype=np.int64)
         pages = rows // PAGE_ROWS
         for page in range(len(self._pages)):
@@ -81,26 +81,26 @@ class Column:
 
     def scatter(self, rows: Int64s, value: int) -> None:
         """Write one value to many rows."""
-        for page, cells in self._written(rows):
+        for page, cells in self._writable_pages(rows):
             page[cells] = value
 
     def add(self, rows: Int64s, amount: int) -> None:
         """Add an amount to many distinct rows."""
-        for page, cells in self._written(rows):
+        for page, cells in self._writable_pages(rows):
             page[cells] += amount
 
-    def _written(self, rows: Int64s) -> Iterator[tuple[Int64s, Int64s]]:
+    def _writable_pages(self, rows: Int64s) -> Iterator[tuple[Int64s, Int64s]]:
         """Yield each writable page that holds some of the rows, with their offsets in it."""
         if len(self._pages) == 1 and len(rows):
-            self._own(0)
+            self._make_writable(0)
             yield self._pages[0], rows
             return
         pages = rows // PAGE_ROWS
         for page in np.unique(pages).tolist():
-            self._own(page)
+            self._make_writable(page)
             yield self._pages[page], rows[pages == page] & (PAGE_ROWS - 1)
 
-    def _own(self, page: int) -> None:
+    def _make_writable(self, page: int) -> None:
         if self._frozen[page] is not None:
             self._pages[page] = self._pages[page].copy()
             self._cells[page] = self._pages[page].data
@@ -108,10 +108,10 @@ class Column:
 
     def snapshot(self) -> Column:
         """Return a copy-on-write snapshot in O(pages)."""
-        still = Column()
+        copy = Column()
         self.freeze()
-        still._pages, still._cells, still._frozen = list(self._pages), list(self._cells), list(self._frozen)
-        return still
+        copy._pages, copy._cells, copy._frozen = list(self._pages), list(self._cells), list(self._frozen)
+        return copy
 
     def freeze(self) -> list[Page]:
         """Return the current pages. Later writes go to copies."""
@@ -132,7 +132,7 @@ class Column:
         else:
             self._add(*_blank(PAGE_ROWS))
 
-    def encode_anew(self) -> None:
+    def reencode(self) -> None:
         """Do nothing: integers have only one encoding."""
 
 
@@ -209,10 +209,10 @@ class Table:
 
     def snapshot(self) -> Table:
         """Return a copy-on-write snapshot in O(pages)."""
-        still = Table(())
-        still.columns = {name: column.snapshot() for name, column in self.columns.items()}
-        still.rows, still._free = self.rows, self._free.copy()
-        return still
+        copy = Table(())
+        copy.columns = {name: column.snapshot() for name, column in self.columns.items()}
+        copy.rows, copy._free = self.rows, self._free.copy()
+        return copy
 
     def sections(self, name: str) -> dict[str, Section]:
         """Return the table's sections, with names that start with `name`."""
@@ -221,7 +221,7 @@ class Table:
         )
         return {f"{name}/rows": rows} | {f"{name}/{column}": self.columns[column] for column in self.columns}
 
-    def settle(self) -> None:
+    def finish_loading(self) -> None:
         """Check the column sizes after loading, and grow columns that the snapshot did not have."""
         pages = (self.rows + PAGE_ROWS - 1) // PAGE_ROWS
         for name, column in self.columns.items():

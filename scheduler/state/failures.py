@@ -107,11 +107,11 @@ class Failures:
         for number, records in list(self._rows.items()):
             if (kept := tuple(each for each in records if not _is_expired(each, now_ms))) != records:
                 self._put(number, kept)
-                self._jobs.eased += 1
+                self._jobs.unblock_events += 1
         suspects = dict.fromkeys(self._find_suspects(now_ms))
         for slot in [slot for slot, _ in self.suspects.items() if slot not in suspects]:
             self.suspects.discard(slot)
-            self._jobs.eased += 1
+            self._jobs.unblock_events += 1
         for slot in suspects:
             self.suspects[slot] = True
 

@@ -8,21 +8,21 @@ from typing import Any, Final
 import numpy as np
 from msgspec import Struct, field
 
-from scheduler.dimensions import need_of, shown
-from scheduler.engine.between import crosses
-from scheduler.engine.groups import Counts, Crowd, Group
-from scheduler.engine.neighbours import Newcomer
-from scheduler.engine.ports import key
-from scheduler.engine.ports import shown as port_shown
+from scheduler.dimensions import requests_of, capacity_fields
+from scheduler.engine.between import has_workload_rules
+from scheduler.engine.groups import NodeCounts, WorkloadIndex, WorkloadGroup
+from scheduler.engine.neighbours import IncomingWorkload
+from scheduler.engine.ports import port_key
+from scheduler.engine.ports import format_port as port_shown
 from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import taken_by
+from scheduler.engine.shares import allocation_usage
 from scheduler.errors import JobError
-from scheduler.model import ONCE, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
+from scheduler.model import NO_CRON, Capacity, ResolvedJob, RestartPolicy, allocation_id, job_id
 from scheduler.state.columns import Int64s
-from scheduler.state.lines import Lines
+from scheduler.state.lines import JobQueue
 from scheduler.state.paged import Objects, Section, Value
-from scheduler.state.usual import Usual
-from scheduler.state.waiting import Waiting
+from scheduler.state.usual import GpuDemand
+from scheduler.state.waiting import PendingAllocations
 
 REQUESTS_KEPT: Final = 64
 JOBS_MAX: Final = 100_000
@@ -32,7 +32,7 @@ JOB_LABEL: Final = "skerry/job"
 _NONE: Final = -1
 
 
-class Request(Struct, frozen=True, gc=False, array_like=True):
+class AcceptedRequest(Struct, frozen=True, gc=False, array_like=True):
     """An accepted request, kept for idempotent retries: the digest of its body and its result."""
 
     digest: bytes
@@ -48,18 +48,18 @@ class Revision(Struct, frozen=True, gc=False, array_like=True):
     last_version: int
     spec: ResolvedJob
     time_ms: int
-    origin: int
+    rolled_back_from: int
     stable: bool = False
 
 
-class Standing(Struct, frozen=True, gc=False, array_like=True):
+class JobStatus(Struct, frozen=True, gc=False, array_like=True):
     """The status of a job's current revision: its rollout, periodic runs and gang state."""
 
     time_ms: int = 0
     """When the revision was submitted, in Unix milliseconds."""
-    origin: int = 0
+    rolled_back_from: int = 0
     """The version that an automatic rollback replaced. 0 if a user submitted the revision."""
-    rolls: bool = False
+    rolling_out: bool = False
     """Whether a rollout is in progress."""
     promoted: bool = False
     """Whether the rollout may continue past its canaries."""
@@ -87,9 +87,9 @@ class JobRow(Struct, frozen=True, gc=False, array_like=True):
     revision_start: int
     submitted_index: int
     stopped: bool
-    requests: tuple[tuple[str, Request], ...]
+    requests: tuple[tuple[str, AcceptedRequest], ...]
     """By request id, oldest first."""
-    standing: Standing = Standing()
+    status: JobStatus = JobStatus()
 
 
 _NOTHING: Final = Capacity(0, 0, 0)
@@ -109,33 +109,33 @@ class JobRecord(Struct, eq=False, gc=False):
     submitted_index: int = 0
     submitted_ms: int = 0
     """The submission time in Unix milliseconds, for metrics only. It is 0 after loading a snapshot."""
-    standing: Standing = Standing()
+    status: JobStatus = JobStatus()
     stopped: bool = False
     quarantine: str = ""
     """Why scheduling of the job is suspended; empty if it is not."""
-    requests: dict[str, Request] = {}
+    requests: dict[str, AcceptedRequest] = {}
     newest: Int64s = field(default_factory=lambda: np.zeros(0, dtype=np.int64))
     """The row of the newest attempt by ordinal, or -1. May be longer than `replicas`."""
     live: int = 0
-    per_node: Counts = field(default_factory=Counts)
+    per_node: NodeCounts = field(default_factory=NodeCounts)
     """Live attempts by node slot."""
-    waiting: Waiting = field(default_factory=Waiting)
+    pending: PendingAllocations = field(default_factory=PendingAllocations)
 
     id: str = ""
     namespace: str = ""
     name: str = ""
     replicas: int = 0
     need: Capacity = _NOTHING
-    takes: Amounts = {}
+    usage: Amounts = {}
     """What one allocation is charged to the namespace."""
     ports: tuple[int, ...] = ()
     """Host ports, encoded by `port_key`."""
     fence: int = 0
     """The value of `AttemptTable.fence` for new attempts."""
-    takes_shown: dict[str, Any] = {}
+    resource_fields: dict[str, Any] = {}
     policy: RestartPolicy = RestartPolicy.ALWAYS
-    newcomer: Newcomer = Newcomer("", {})
-    group: Group = Group("", {}, {})
+    incoming: IncomingWorkload = IncomingWorkload("", {})
+    group: WorkloadGroup = WorkloadGroup("", {}, {})
     """The live attempts as affinity and spread rules see them. Its counts are `per_node` itself."""
 
     def __post_init__(self) -> None:
@@ -147,15 +147,15 @@ class JobRecord(Struct, eq=False, gc=False):
     def _derive(self) -> None:
         spec = self.spec
         self.replicas = spec.replicas
-        self.need = need_of(spec)
-        self.takes = taken_by(self.need, spec.gpu_thousandths)
-        self.ports = tuple(key(*port) for port in spec.workload.host_ports())
+        self.need = requests_of(spec)
+        self.usage = allocation_usage(self.need, spec.gpu_thousandths)
+        self.ports = tuple(port_key(*port) for port in spec.workload.host_ports())
         self.fence = 1 + spec.workload.grace_s if spec.workload.on_disconnect == "stop" else 0
-        self.takes_shown = taken_shown(self.need, self.ports)
+        self.resource_fields = resource_fields_of(self.need, self.ports)
         self.policy = spec.restart_policy
         labels = {**dict(spec.rules.labels), JOB_LABEL: self.name}
-        self.newcomer = Newcomer(self.namespace, labels, spec.rules.neighbours)
-        self.group = Group(self.namespace, labels, self.per_node, spec.rules.neighbours)
+        self.incoming = IncomingWorkload(self.namespace, labels, spec.rules.pod_affinity)
+        self.group = WorkloadGroup(self.namespace, labels, self.per_node, spec.rules.pod_affinity)
 
     def put(self, spec: ResolvedJob) -> None:
         """Replace the specification."""
@@ -168,25 +168,25 @@ class JobRecord(Struct, eq=False, gc=False):
             self.newest = np.concatenate([self.newest, more]) if len(self.newest) else more
 
     @property
-    def awaits_its_time(self) -> bool:
+    def awaits_first_run(self) -> bool:
         """Whether the job is periodic and has not been due since it was submitted."""
-        return self.spec.cron != ONCE and self.standing.run_index < self.submitted_index
+        return self.spec.cron != NO_CRON and self.status.run_index < self.submitted_index
 
     @property
     def gang_failed(self) -> bool:
         """Whether the current run of a gang was stopped because a member failed permanently."""
-        return self.standing.gang_failed_index > self.standing.run_index
+        return self.status.gang_failed_index > self.status.run_index
 
-    def is_present(self, version: int, epoch: int) -> bool:
+    def is_current(self, version: int, epoch: int) -> bool:
         """Return whether an attempt with this version and epoch belongs to the current revision and run."""
-        return version >= self.revision_start and epoch > self.standing.run_index
+        return version >= self.revision_start and epoch > self.status.run_index
 
     @property
-    def wants(self) -> Hashable:
+    def feasibility_key(self) -> Hashable:
         """A key that is equal for jobs that fit on the same nodes, apart from pod affinity and spread."""
         spec = self.spec
-        marks = spec.pool, spec.node_selector, spec.tolerations, spec.rules.node_terms
-        return tuple(self.takes.items()), self.ports, marks
+        constraints = spec.pool, spec.node_selector, spec.tolerations, spec.rules.node_terms
+        return tuple(self.usage.items()), self.ports, constraints
 
     def allocation(self, ordinal: int) -> str:
         """Return the id of one allocation."""
@@ -196,7 +196,7 @@ class JobRecord(Struct, eq=False, gc=False):
         """Return the row of the allocation's newest attempt, or -1."""
         return self.newest.item(ordinal) if 0 <= ordinal < len(self.newest) else _NONE
 
-    def remember(self, request_id: str, request: Request) -> None:
+    def remember(self, request_id: str, request: AcceptedRequest) -> None:
         """Record an accepted request. Only the newest `REQUESTS_KEPT` are kept."""
         self.requests[request_id] = request
         while len(self.requests) > REQUESTS_KEPT:
@@ -211,7 +211,7 @@ class JobRecord(Struct, eq=False, gc=False):
 class _Guard(Struct, gc=False):
     """See `JobTable.guard`. A class is cheaper than `contextmanager`, and the planner enters one for every job."""
 
-    crowd: Crowd
+    workloads: WorkloadIndex
     job: JobRecord
     activity: str
 
@@ -220,7 +220,7 @@ class _Guard(Struct, gc=False):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, Exception):
-            self.crowd.reset()  # shared with apply, which must give the same result on every replica
+            self.workloads.reset()  # shared with apply, which must give the same result on every replica
             if not isinstance(error, JobError | MemoryError):  # lack of memory is not the job's fault
                 raise JobError(self.job.id, self.job.version, self.activity, error) from error
 
@@ -235,9 +235,9 @@ class JobTable:
         self.by_number: dict[int, JobRecord] = {}
         self.next_number = 1
         self.replicas_total = 0
-        self.crowd = Crowd()
+        self.workloads = WorkloadIndex()
         """All live attempts, as affinity and spread rules see them."""
-        self.ruled: dict[int, None] = {}
+        self.with_workload_rules: dict[int, None] = {}
         """Numbers of the jobs with pod affinity or spread rules."""
         self.revisions: Objects[tuple[Revision, ...]] = Objects(tuple[Revision, ...])
         """Earlier revisions by job number, oldest first."""
@@ -247,20 +247,20 @@ class JobTable:
         """Numbers of the jobs that are gangs."""
         self.rolling: dict[int, None] = {}
         """Numbers of the jobs with a rollout in progress."""
-        self.timed: dict[int, int] = {}
+        self.periodic: dict[int, int] = {}
         """Periodic jobs, most recently changed last: number -> `periodic_stamp` at that change."""
-        self.timed_stamp = 0
-        self.guarded: dict[int, int] = {}
+        self.periodic_stamp = 0
+        self.budgeted: dict[int, int] = {}
         """Jobs with a disruption budget: number -> allocations that must stay available."""
-        self.lingering: dict[int, None] = {}
+        self.with_timed_tolerations: dict[int, None] = {}
         """Numbers of the jobs with `tolerationSeconds` in any retained revision."""
-        self.eased = 0
+        self.unblock_events = 0
         """Counts changes that may unblock a job without freeing capacity: budgets, quotas, priorities and stops."""
-        self.waiting: dict[str, None] = {}
+        self.pending: dict[str, None] = {}
         """Jobs with pending allocations, longest pending first."""
-        self.lines = Lines()
+        self.queue = JobQueue()
         """Jobs with allocations that are ready to place."""
-        self.usual = Usual()
+        self.gpu_demand = GpuDemand()
         self.finished: dict[int, int] = {}
         """Finished jobs: number -> finish time in Unix milliseconds, oldest first."""
 
@@ -286,7 +286,7 @@ class JobTable:
 
         The guarded code must not change replicated state. If guards are nested, the innermost names the job.
         """
-        return _Guard(self.crowd, record, activity)
+        return _Guard(self.workloads, record, activity)
 
     def set_quarantine(self, record: JobRecord, reason: str) -> None:
         """Quarantine a job, or release it if `reason` is empty."""
@@ -295,7 +295,7 @@ class JobTable:
             self.quarantined[record.number] = reason
         else:
             self.quarantined.discard(record.number)
-        self._note(record)
+        self._update_indexes(record)
 
     def save(self, record: JobRecord) -> None:
         """Write a record to its replicated row. Call this after changing any field of `JobRow`."""
@@ -306,64 +306,64 @@ class JobTable:
             record.submitted_index,
             record.stopped,
             tuple(record.requests.items()),
-            record.standing,
+            record.status,
         )
-        self._note(record)
+        self._update_indexes(record)
 
-    def _note(self, record: JobRecord) -> None:
+    def _update_indexes(self, record: JobRecord) -> None:
         """Update the derived indexes for a job."""
-        self.crowd.put(record.id, record.group)
-        self.usual.put(record.number, record.spec)
+        self.workloads.put(record.id, record.group)
+        self.gpu_demand.put(record.number, record.spec)
         if record.spec.gang:
             self.gangs[record.number] = None
         else:
             self.gangs.pop(record.number, None)
-        if record.standing.rolls:
+        if record.status.rolling_out:
             self.rolling[record.number] = None
         else:
             self.rolling.pop(record.number, None)
-        self.timed.pop(record.number, None)
-        if record.spec.cron != ONCE and not record.stopped and not record.quarantine:
-            self.timed_stamp += 1
-            self.timed[record.number] = self.timed_stamp
-        if record.number in self.guarded or record.spec.available_min:
-            self.eased += 1
-            self.guarded.pop(record.number, None)
+        self.periodic.pop(record.number, None)
+        if record.spec.cron != NO_CRON and not record.stopped and not record.quarantine:
+            self.periodic_stamp += 1
+            self.periodic[record.number] = self.periodic_stamp
+        if record.number in self.budgeted or record.spec.available_min:
+            self.unblock_events += 1
+            self.budgeted.pop(record.number, None)
             if record.spec.available_min:
-                self.guarded[record.number] = record.spec.available_min
+                self.budgeted[record.number] = record.spec.available_min
         specs = (record.spec, *(revision.spec for revision in self.revisions.get(record.number) or ()))
-        if any(spec.stays_s for spec in specs):
-            self.lingering[record.number] = None
+        if any(spec.shortest_toleration_s for spec in specs):
+            self.with_timed_tolerations[record.number] = None
         else:
-            self.lingering.pop(record.number, None)
-        if crosses(record.spec.rules):
-            self.ruled[record.number] = None
+            self.with_timed_tolerations.pop(record.number, None)
+        if has_workload_rules(record.spec.rules):
+            self.with_workload_rules[record.number] = None
         else:
-            self.ruled.pop(record.number, None)
+            self.with_workload_rules.pop(record.number, None)
 
-    def note_waiting(self, record: JobRecord) -> None:
+    def update_queue(self, record: JobRecord) -> None:
         """Update `pending` and `queue` after the record's pending allocations changed."""
-        if len(record.waiting):
-            self.waiting.setdefault(record.id)
+        if len(record.pending):
+            self.pending.setdefault(record.id)
         else:
-            self.waiting.pop(record.id, None)
-        self.lines.note(record.id, record.spec.priority, record.waiting)
+            self.pending.pop(record.id, None)
+        self.queue.update(record.id, record.spec.priority, record.pending)
 
-    def line_up(self, jobs: Iterable[str]) -> None:
+    def requeue(self, jobs: Iterable[str]) -> None:
         """Put blocked jobs back in the queue, if they still have pending allocations."""
         for job in jobs:
             if (record := self.by_id.get(job)) is not None:
-                self.note_waiting(record)
+                self.update_queue(record)
 
     def promote(self, now_ms: int) -> None:
         """Make the allocations whose back-off has ended ready."""
 
-        def again(job: str) -> None:
+        def make_ready(job: str) -> None:
             record = self.by_id[job]
-            record.waiting.promote(now_ms)
-            self.note_waiting(record)
+            record.pending.promote(now_ms)
+            self.update_queue(record)
 
-        self.lines.promote(now_ms, again)
+        self.queue.promote(now_ms, make_ready)
 
     def remove(self, record: JobRecord) -> None:
         """Remove a job that has no live attempts."""
@@ -373,16 +373,16 @@ class JobTable:
         self.rows.discard(record.number)
         self.replicas_total -= record.replicas
         self.finished.pop(record.number, None)
-        record.waiting.clear()
-        self.note_waiting(record)
-        self.ruled.pop(record.number, None)
-        self.crowd.drop(record.id)
+        record.pending.clear()
+        self.update_queue(record)
+        self.with_workload_rules.pop(record.number, None)
+        self.workloads.drop(record.id)
         self.gangs.pop(record.number, None)
-        self.usual.drop(record.number)
+        self.gpu_demand.drop(record.number)
         self.rolling.pop(record.number, None)
-        self.timed.pop(record.number, None)
-        self.guarded.pop(record.number, None)
-        self.lingering.pop(record.number, None)
+        self.periodic.pop(record.number, None)
+        self.budgeted.pop(record.number, None)
+        self.with_timed_tolerations.pop(record.number, None)
         self.revisions.discard(record.number)
 
     def spec_of(self, record: JobRecord, version: int) -> ResolvedJob:
@@ -391,16 +391,16 @@ class JobTable:
             return record.spec
         return next(r.spec for r in self.revisions[record.number] if r.version <= version <= r.last_version)
 
-    def read_back(self, number: int, row: JobRow) -> JobRecord:
+    def load_record(self, number: int, row: JobRow) -> JobRecord:
         """Rebuild a record from a loaded row. Its attempts are counted later."""
         record = JobRecord(number, row.spec)
         record.version, record.revision_start = row.version, row.revision_start
         record.submitted_index, record.stopped = row.submitted_index, row.stopped
         record.quarantine = self.quarantined.get(number, "")
-        record.requests, record.standing = dict(row.requests), row.standing
+        record.requests, record.status = dict(row.requests), row.status
         self.by_id[record.id] = self.by_number[number] = record
         self.replicas_total += record.replicas
-        self._note(record)
+        self._update_indexes(record)
         return record
 
     def sections(self) -> dict[str, Section]:
@@ -422,11 +422,11 @@ class JobTable:
         self.finished = dict(finished)
 
 
-def taken_shown(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:
+def resource_fields_of(need: Capacity, ports: tuple[int, ...]) -> dict[str, Any]:
     """Return the trace fields for an allocation's resources, without GPUs."""
-    return {"requests": shown(need), "ports": [port_shown(port) for port in ports]}
+    return {"requests": capacity_fields(need), "ports": [port_shown(port) for port in ports]}
 
 
-def is_index(text: str) -> bool:
+def is_ordinal(text: str) -> bool:
     """Return whether `text` is a canonical ordinal, as at the end of an allocation id."""
     return text.isdigit() and text.isascii() and len(text) <= 9 and (text[0] != "0" or text == "0")

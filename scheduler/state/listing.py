@@ -8,32 +8,32 @@ import numpy as np
 
 from scheduler.model import allocation_id
 from scheduler.state.allocations import NONE, STATES, AttemptTable
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.columns import Int64s
 from scheduler.state.jobs import JobRecord
 
-PART: Final = 128
+LISTING_BATCH: Final = 128
 """Allocations encoded at a time. One batch takes a fraction of a millisecond."""
 
 
-class Listing:
+class AllocationListing:
     """The allocations of one job at one moment, including surplus ones that still have an attempt.
 
     Read it at once, or call `freeze` to read it later or in another thread.
     """
 
-    def __init__(self, books: Books, job: JobRecord) -> None:
-        self._attempts = books.attempts
-        self._names: Sequence[str] = books.nodes.names  # append-only
+    def __init__(self, store: StateStore, job: JobRecord) -> None:
+        self._attempts = store.attempts
+        self._names: Sequence[str] = store.nodes.names  # append-only
         self._job = (job.namespace, job.name)
         kept = np.flatnonzero((job.newest != NONE) | (np.arange(len(job.newest)) < job.replicas))
         self._ordinals, self._rows = kept, job.newest[kept]
         waiting = np.zeros(len(job.newest) + 1, dtype=bool)
-        waiting[list(job.waiting.ready())] = True
-        waiting[list(job.waiting.later())] = True
+        waiting[list(job.pending.ready())] = True
+        waiting[list(job.pending.in_backoff())] = True
         self._waiting = waiting[kept]
 
-    def hold(self) -> None:
+    def freeze(self) -> None:
         """Take a snapshot of the attempts."""
         self._attempts = self._attempts.snapshot()
 
@@ -43,12 +43,12 @@ class Listing:
     def part(self, first: int, end: int) -> list[dict[str, Any]]:
         """Return the entries in ``[first, end)``, in order of their ordinals."""
         rows = self._rows[first:end]
-        shown = iter(attempts_shown(self._attempts, self._names, self._job, rows[rows != NONE]))
+        described = iter(describe_attempts(self._attempts, self._names, self._job, rows[rows != NONE]))
         found = []
         for ordinal, row, waits in zip(
             self._ordinals[first:end].tolist(), rows.tolist(), self._waiting[first:end].tolist(), strict=True
         ):
-            one = next(shown) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
+            one = next(described) if row != NONE else _unplaced(allocation_id(*self._job, ordinal))
             one["waiting"] = waits
             one["previous"] = self._older(row)
             found.append(one)
@@ -63,17 +63,17 @@ class Listing:
         return b"[" + b",".join(self._encoded()) + b"]"
 
     def _encoded(self) -> Iterator[bytes]:
-        for first in range(0, len(self), PART):
-            yield msgspec.json.encode(self.part(first, first + PART))[1:-1]
+        for first in range(0, len(self), LISTING_BATCH):
+            yield msgspec.json.encode(self.part(first, first + LISTING_BATCH))[1:-1]
 
     def _older(self, row: int) -> list[dict[str, Any]]:
         older = [] if row == NONE else self._attempts.chain(self._attempts.previous(row))
         if not older:
             return []
-        return attempts_shown(self._attempts, self._names, self._job, np.array(older, dtype=np.int64))
+        return describe_attempts(self._attempts, self._names, self._job, np.array(older, dtype=np.int64))
 
 
-def attempts_shown(
+def describe_attempts(
     attempts: AttemptTable, names: Sequence[str], job: tuple[str, str], rows: Int64s
 ) -> list[dict[str, Any]]:
     """Describe attempts of the job (namespace, name), in the order of `rows`. `names` are the node names."""
@@ -94,16 +94,18 @@ def attempts_shown(
     return found
 
 
-def allocation(books: Books, allocation: str) -> dict[str, Any] | None:
+def allocation(store: StateStore, allocation: str) -> dict[str, Any] | None:
     """Describe one allocation, or return None if it does not exist."""
-    job, ordinal = books.locate(allocation)
+    job, ordinal = store.locate(allocation)
     if job is None or (ordinal >= job.replicas and job.newest_row(ordinal) == NONE):
         return None
     row = job.newest_row(ordinal)
-    rows = books.attempts.chain(row)
-    shown = attempts_shown(books.attempts, books.nodes.names, (job.namespace, job.name), np.array(rows, dtype=np.int64))
-    newest = shown[0] if shown else _unplaced(allocation)
-    return {**newest, "waiting": ordinal in job.waiting, "previous": shown[1:]}
+    rows = store.attempts.chain(row)
+    described = describe_attempts(
+        store.attempts, store.nodes.names, (job.namespace, job.name), np.array(rows, dtype=np.int64)
+    )
+    newest = described[0] if described else _unplaced(allocation)
+    return {**newest, "waiting": ordinal in job.pending, "previous": described[1:]}
 
 
 def _unplaced(allocation: str) -> dict[str, Any]:

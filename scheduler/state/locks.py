@@ -7,7 +7,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scheduler.commands import AcquireLock, ReleaseLock
-from scheduler.state.named import Named
+from scheduler.state.named import NamedRows
 from scheduler.state.paged import Section
 from scheduler.state.results import Change, LockResult
 
@@ -33,10 +33,10 @@ class LockTable:
     """The held locks."""
 
     def __init__(self) -> None:
-        self.named: Named[LockRow] = Named(LockRow, lambda row: row.lock)
+        self.named: NamedRows[LockRow] = NamedRows(LockRow, lambda row: row.lock)
         self.of_session: dict[str, dict[str, None]] = {}
         """Session -> the locks that it holds or waits for."""
-        self.moved_index = 0
+        self.changed_index = 0
         """The log index of the last grant, release or withdrawal. Used to wake waiters, and not replicated."""
 
     def get(self, lock: str) -> LockRow | None:
@@ -48,28 +48,28 @@ class LockTable:
         assert row.token < index, "tokens of a lock rise"
         self.named.put(LockRow(row.lock, session, index, time_ms, waiting))
         self.of_session.setdefault(session, {})[row.lock] = None
-        self.moved_index = index
-        return _change("grant", row.lock, session, index, index)
+        self.changed_index = index
+        return _lock_event("grant", row.lock, session, index, index)
 
     def pass_on(self, row: LockRow, index: int, why: str, time_ms: int) -> list[Change]:
         """Release a lock and grant it to the first waiter."""
         self._forget(row.session, row.lock)
-        self.moved_index = index
-        changes = [_change(why, row.lock, row.session, row.token, index)]
+        self.changed_index = index
+        changes = [_lock_event(why, row.lock, row.session, row.token, index)]
         if row.waiting:
             changes.append(self.grant(row, row.waiting[0], index, time_ms, row.waiting[1:]))
         else:
             self.named.remove(row.lock)
         return changes
 
-    def leave(self, row: LockRow, gone: Collection[str], index: int) -> LockRow:
+    def remove_waiters(self, row: LockRow, gone: Collection[str], index: int) -> LockRow:
         """Remove these sessions from the lock's waiters, and return the new row."""
         leaving = [session for session in row.waiting if session in gone]
         if not leaving:
             return row
         for session in leaving:
             self._forget(session, row.lock)
-        self.moved_index = index
+        self.changed_index = index
         row = replace(row, waiting=tuple(session for session in row.waiting if session not in gone))
         self.named.put(row)
         return row
@@ -82,15 +82,15 @@ class LockTable:
         touched = dict.fromkeys(lock for session in gone for lock in self.of_session.get(session, ()))
         changes: list[Change] = []
         for lock in sorted(touched):
-            row = self.leave(self.named.rows[self.named.number_of[lock]], gone, index)
+            row = self.remove_waiters(self.named.rows[self.named.number_of[lock]], gone, index)
             if row.session in gone:
                 changes += self.pass_on(row, index, why, time_ms)
         return changes
 
-    def read_back(self, index: int) -> None:
+    def rebuild(self, index: int) -> None:
         """Rebuild the derived indexes after loading a snapshot taken at `index`."""
-        self.named.read_back()
-        self.moved_index = index
+        self.named.rebuild()
+        self.changed_index = index
         for _, row in self.named.rows.items():
             for session in (row.session, *row.waiting):
                 self.of_session.setdefault(session, {})[row.lock] = None
@@ -109,30 +109,30 @@ class LockTable:
 def acquire(locks: LockTable, index: int, session: str, command: AcquireLock) -> LockResult:
     """Take the lock or start waiting for it. The caller has checked that the session is open."""
     lock, row = command.lock, locks.get(command.lock)
-    asked = locks.of_session.get(session, {})
-    if lock in asked:
-        return _refused(
+    session_locks = locks.of_session.get(session, {})
+    if lock in session_locks:
+        return _rejected_lock(
             index, lock, "lock-asked-already", f"the session holds {lock}, or waits for it",
             "locks are not reentrant: use a separate session for each part of your program",
         )  # fmt: skip
-    if len(asked) >= SESSION_LOCKS_MAX:
-        return _refused(
+    if len(session_locks) >= SESSION_LOCKS_MAX:
+        return _rejected_lock(
             index, lock, "too-many-locks", f"the session has {SESSION_LOCKS_MAX} locks", "open another session"
         )
     if row is None:
         if len(locks.named) >= LOCKS_MAX:
-            return _refused(index, lock, "too-many-locks", f"{LOCKS_MAX} locks are held", "release some first")
+            return _rejected_lock(index, lock, "too-many-locks", f"{LOCKS_MAX} locks are held", "release some first")
         change = locks.grant(LockRow(lock, "", 0, 0), session, index, command.time_ms, ())
         return LockResult(index=index, lock=lock, outcome="held", token=index, changes=(change,))
     if not command.waits:
-        return _refused(
+        return _rejected_lock(
             index, lock, "lock-held", f"{lock} is held by the session {row.session}", "wait for it, or retry later"
         )
     if len(row.waiting) >= WAITING_MAX:
-        return _refused(index, lock, "too-many-waiting", f"{WAITING_MAX} sessions wait for {lock}", "retry later")
+        return _rejected_lock(index, lock, "too-many-waiting", f"{WAITING_MAX} sessions wait for {lock}", "retry later")
     locks.named.put(replace(row, waiting=(*row.waiting, session)))
     locks.of_session.setdefault(session, {})[lock] = None
-    change = _change("wait", lock, session, 0, index)
+    change = _lock_event("wait", lock, session, 0, index)
     return LockResult(index=index, lock=lock, outcome="waiting", changes=(change,))
 
 
@@ -143,9 +143,11 @@ def release(locks: LockTable, index: int, session: str, command: ReleaseLock) ->
         changes = locks.pass_on(row, index, "release", command.time_ms)
         return LockResult(index=index, lock=lock, outcome="released", token=row.token, changes=tuple(changes))
     if row is not None and session in row.waiting:
-        locks.leave(row, (session,), index)
-        return LockResult(index=index, lock=lock, outcome="left", changes=(_change("leave", lock, session, 0, index),))
-    return _refused(
+        locks.remove_waiters(row, (session,), index)
+        return LockResult(
+            index=index, lock=lock, outcome="left", changes=(_lock_event("leave", lock, session, 0, index),)
+        )
+    return _rejected_lock(
         index,
         lock,
         "lock-not-held",
@@ -154,10 +156,10 @@ def release(locks: LockTable, index: int, session: str, command: ReleaseLock) ->
     )
 
 
-def _refused(index: int, lock: str, code: str, message: str, hint: str) -> LockResult:
+def _rejected_lock(index: int, lock: str, code: str, message: str, hint: str) -> LockResult:
     return LockResult(index=index, lock=lock, code=code, message=message, hint=hint)
 
 
-def _change(do: str, lock: str, session: str, token: int, index: int) -> Change:
+def _lock_event(do: str, lock: str, session: str, token: int, index: int) -> Change:
     fields: dict[str, Any] = {"do": do, "index": index, "lock": lock, "session": session, "token": token}
     return "lock", fields

@@ -16,28 +16,28 @@ from msgspec.structs import replace
 
 from scheduler.commands import SetNodeLabels, SetNodeTaints
 from scheduler.model import LABELS_MAX, OUT_OF_SERVICE, TAINTS_MAX, TaintEffect
-from scheduler.state.books import Books
-from scheduler.state.evicting import evict, marked, since
+from scheduler.state.books import StateStore
+from scheduler.state.evicting import evict, labels_taints_event, with_taint_times
 from scheduler.state.nodes import NODE_LABEL, Registration
 from scheduler.state.results import NodeResult
 
 
-def set_labels(books: Books, index: int, command: SetNodeLabels) -> NodeResult:
+def set_labels(store: StateStore, index: int, command: SetNodeLabels) -> NodeResult:
     """Add or remove an operator's labels."""
-    entry = books.nodes.entry(command.node)
+    entry = store.nodes.entry(command.node)
     if entry is None:
         return no_such_node(index, command.node)
     given = {key: value for key, value in entry.given_labels.items() if key not in command.remove}
     given.update(command.put)
     for key in command.remove:
         if key in entry.labels and key not in entry.given_labels:
-            return _refused(index, command.node, f"label {key} comes from the agent's configuration", "agent.labels")
+            return _rejected(index, command.node, f"label {key} comes from the agent's configuration", "agent.labels")
     if NODE_LABEL in given:
-        return _refused(index, command.node, f"{NODE_LABEL} is the node's own name", "another key")
+        return _rejected(index, command.node, f"{NODE_LABEL} is the node's own name", "another key")
     if len(given) > LABELS_MAX:
-        return _refused(index, command.node, f"a node has at most {LABELS_MAX} given labels", "fewer labels")
-    return _put(
-        books,
+        return _rejected(index, command.node, f"a node has at most {LABELS_MAX} given labels", "fewer labels")
+    return _update_node(
+        store,
         index,
         command.time_ms,
         entry,
@@ -46,9 +46,9 @@ def set_labels(books: Books, index: int, command: SetNodeLabels) -> NodeResult:
     )
 
 
-def set_taints(books: Books, index: int, command: SetNodeTaints) -> NodeResult:
+def set_taints(store: StateStore, index: int, command: SetNodeTaints) -> NodeResult:
     """Add or remove an operator's taints, and evict the allocations that do not tolerate a NoExecute taint."""
-    entry = books.nodes.entry(command.node)
+    entry = store.nodes.entry(command.node)
     if entry is None:
         return no_such_node(index, command.node)
     given = {(taint.key, taint.effect.value): taint for taint in entry.given_taints}
@@ -56,12 +56,12 @@ def set_taints(books: Books, index: int, command: SetNodeTaints) -> NodeResult:
     for key, effect in command.remove:
         names = [name for name in given if _matches(name, key, effect)]
         if not names and any(_matches(name, key, effect) for name in own):
-            return _refused(index, command.node, f"taint {key} comes from the agent's configuration", "agent.taints")
+            return _rejected(index, command.node, f"taint {key} comes from the agent's configuration", "agent.taints")
         for name in names:
             del given[name]
     off = [taint for taint in command.put if taint.key == OUT_OF_SERVICE]
     if any(taint.effect is not TaintEffect.NO_EXECUTE for taint in off):
-        return _refused(index, command.node, f"{OUT_OF_SERVICE} evicts nothing with that effect", "NoExecute")
+        return _rejected(index, command.node, f"{OUT_OF_SERVICE} evicts nothing with that effect", "NoExecute")
     if off and not entry.lost_index:
         return NodeResult(
             index=index, node=entry.node, code="node-not-lost", message=f"{entry.node} is not lost, and may run work",
@@ -69,22 +69,22 @@ def set_taints(books: Books, index: int, command: SetNodeTaints) -> NodeResult:
         )  # fmt: skip
     given.update({(taint.key, taint.effect.value): taint for taint in command.put})
     if len(given) > TAINTS_MAX:
-        return _refused(index, command.node, f"a node has at most {TAINTS_MAX} given taints", "fewer taints")
+        return _rejected(index, command.node, f"a node has at most {TAINTS_MAX} given taints", "fewer taints")
     changed = replace(entry, given_taints=tuple(given[name] for name in sorted(given)))
-    return _put(books, index, command.time_ms, entry, changed, "tainted" if command.put else "untainted")
+    return _update_node(store, index, command.time_ms, entry, changed, "tainted" if command.put else "untainted")
 
 
-def _put(
-    books: Books, index: int, time_ms: int, entry: Registration, changed: Registration, outcome: str
+def _update_node(
+    store: StateStore, index: int, time_ms: int, entry: Registration, changed: Registration, outcome: str
 ) -> NodeResult:
     if changed == entry:
         return NodeResult(index=index, node=entry.node, generation=entry.generation, outcome="unchanged")
-    slot = books.nodes.slot_of[entry.node]
-    changed = replace(since(books, entry, changed, time_ms), generation=entry.generation + 1)
-    books.nodes.put(slot, changed)
-    books.nodes.touch(slot, index)
-    told = marked(changed, index, time_ms, evict(books, slot, index))
-    return NodeResult(index=index, node=entry.node, generation=changed.generation, outcome=outcome, changes=(told,))
+    slot = store.nodes.slot_of[entry.node]
+    changed = replace(with_taint_times(store, entry, changed, time_ms), generation=entry.generation + 1)
+    store.nodes.put(slot, changed)
+    store.nodes.touch(slot, index)
+    event = labels_taints_event(changed, index, time_ms, evict(store, slot, index))
+    return NodeResult(index=index, node=entry.node, generation=changed.generation, outcome=outcome, changes=(event,))
 
 
 def _matches(name: tuple[str, str], key: str, effect: str) -> bool:
@@ -98,5 +98,5 @@ def no_such_node(index: int, node: str) -> NodeResult:
     )
 
 
-def _refused(index: int, node: str, message: str, instead: str) -> NodeResult:
+def _rejected(index: int, node: str, message: str, instead: str) -> NodeResult:
     return NodeResult(index=index, node=node, code="bad-node-mark", message=message, hint=f"use {instead} instead")

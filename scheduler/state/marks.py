@@ -8,7 +8,7 @@ from scheduler.model import Taint
 M = TypeVar("M", bound=Hashable)
 
 
-class Marked(Protocol):
+class LabelledNode(Protocol):
     """A node with its labels and taints."""
 
     def all_labels(self) -> dict[str, str]:
@@ -20,7 +20,7 @@ class Marked(Protocol):
         ...
 
 
-class Marks:
+class LabelTaintIndex:
     """Inverted indexes from labels and taints to node slots, derived from the registrations."""
 
     def __init__(self) -> None:
@@ -29,9 +29,9 @@ class Marks:
         self.taints: dict[Taint, dict[int, None]] = {}
         self.changes = 0
         """Counts changes."""
-        self._of: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
+        self._by_slot: dict[int, tuple[tuple[tuple[str, str], ...], tuple[Taint, ...]]] = {}
 
-    def put(self, slot: int, node: Marked) -> None:
+    def put(self, slot: int, node: LabelledNode) -> None:
         """Replace the labels and taints of a node."""
         self._put(slot, tuple(node.all_labels().items()), node.all_taints())
 
@@ -40,20 +40,20 @@ class Marks:
         self._put(slot, (), ())
 
     def _put(self, slot: int, labels: tuple[tuple[str, str], ...], taints: tuple[Taint, ...]) -> None:
-        old_labels, old_taints = self._of.get(slot, ((), ()))
+        old_labels, old_taints = self._by_slot.get(slot, ((), ()))
         if (labels, taints) == (old_labels, old_taints):
             return
-        self._of[slot] = (labels, taints)
+        self._by_slot[slot] = (labels, taints)
         self.changes += 1
-        _move(self.labels, slot, old_labels, labels)
-        _move(self.taints, slot, old_taints, taints)
+        _reindex(self.labels, slot, old_labels, labels)
+        _reindex(self.taints, slot, old_taints, taints)
 
 
-def _move(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: Iterable[M]) -> None:
-    for mark in old:
-        holders = index[mark]
+def _reindex(index: dict[M, dict[int, None]], slot: int, old: Iterable[M], new: Iterable[M]) -> None:
+    for key in old:
+        holders = index[key]
         del holders[slot]
         if not holders:
-            del index[mark]
-    for mark in new:
-        index.setdefault(mark, {})[slot] = None
+            del index[key]
+    for key in new:
+        index.setdefault(key, {})[slot] = None

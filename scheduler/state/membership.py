@@ -18,56 +18,56 @@ from typing import Any
 from msgspec.structs import replace
 
 from scheduler.commands import RegisterNode, RemoveNode, SetNodeState
-from scheduler.dimensions import shown
+from scheduler.dimensions import capacity_fields
 from scheduler.engine.room import NAMES_MAX
 from scheduler.model import Exit, NodeState
 from scheduler.state import losses
 from scheduler.state.allocations import NONE
-from scheduler.state.books import LOST_EXIT, Books
-from scheduler.state.evicting import evict, marked, since
+from scheduler.state.books import LOST_EXIT, StateStore
+from scheduler.state.evicting import evict, labels_taints_event, with_taint_times
 from scheduler.state.marking import no_such_node
 from scheduler.state.nodes import NODES_MAX, Registration
 from scheduler.state.results import Change, NodeResult
 
 
-def register(books: Books, index: int, command: RegisterNode) -> NodeResult:
+def register(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
     """Apply RegisterNode for a new or known node."""
-    nodes = books.nodes
+    nodes = store.nodes
     old = nodes.entry(command.node)
     if old is None:
-        return _join(books, index, command)
-    refused = losses.in_use(books, index, old, command) or _too_many_names(books, index, command)
-    if refused is not None:
-        return refused
-    outcome = "returned" if losses.came_back(old, command) else _outcome(old, command)
+        return _join(store, index, command)
+    rejected = losses.reject_if_in_use(store, index, old, command) or _too_many_names(store, index, command)
+    if rejected is not None:
+        return rejected
+    outcome = "returned" if losses.has_returned(old, command) else _outcome(old, command)
     if outcome == "unchanged":
         return NodeResult(index=index, node=command.node, generation=old.generation, outcome=outcome)
     slot = nodes.slot_of[command.node]
     changes: list[Change] = []
     if outcome == "rebooted":
-        changes = _lose_all(books, slot, index, command.time_ms)
+        changes = _end_all_attempts(store, slot, index, command.time_ms)
     elif outcome == "replaced":
         for row in nodes.rows[slot]:
-            books.attempts.sequence[row] = NONE
+            store.attempts.sequence[row] = NONE
     entry = _registration(command, old.state, old.generation + 1, index)
-    settled = losses.is_settled(books, slot, old, outcome)
+    settled = losses.is_settled(store, slot, old, outcome)
     entry = replace(entry, given_labels=old.given_labels, given_taints=old.given_taints, settled=settled)
-    entry = since(books, old, entry, command.time_ms)
+    entry = with_taint_times(store, old, entry, command.time_ms)
     nodes.put(slot, entry)
     if old.lost_index:
-        losses.welcome(books, slot)
-    evicted = evict(books, slot, index)
-    changes.append(_event("register", entry, index))
+        losses.reset_attempts(store, slot)
+    evicted = evict(store, slot, index)
+    changes.append(_node_event("register", entry, index))
     if slot in nodes.evicting:
-        changes.append(marked(entry, index, command.time_ms, evicted))
+        changes.append(labels_taints_event(entry, index, command.time_ms, evicted))
     return NodeResult(
         index=index, node=command.node, generation=entry.generation, outcome=outcome, changes=tuple(changes)
     )
 
 
-def set_state(books: Books, index: int, command: SetNodeState) -> NodeResult:
+def set_state(store: StateStore, index: int, command: SetNodeState) -> NodeResult:
     """Cordon, drain or uncordon."""
-    slot = books.nodes.slot_of.get(command.node)
+    slot = store.nodes.slot_of.get(command.node)
     if slot is None:
         return NodeResult(
             index=index,
@@ -84,41 +84,41 @@ def set_state(books: Books, index: int, command: SetNodeState) -> NodeResult:
             message=f"{command.state!r} is no state of a node",
             hint=f"use one of: {', '.join(NodeState)}",
         )
-    entry = books.nodes.entries[slot]
+    entry = store.nodes.entries[slot]
     wanted = NodeState(command.state)
     if entry.state is wanted:
         return NodeResult(index=index, node=command.node, generation=entry.generation, outcome="unchanged")
-    entry = books.nodes.set_state(slot, wanted, index)
+    entry = store.nodes.set_state(slot, wanted, index)
     return NodeResult(
         index=index,
         node=command.node,
         generation=entry.generation,
         outcome=wanted.value,
-        changes=(_event("state", entry, index),),
+        changes=(_node_event("state", entry, index),),
     )
 
 
-def remove(books: Books, index: int, command: RemoveNode) -> NodeResult:
+def remove(store: StateStore, index: int, command: RemoveNode) -> NodeResult:
     """Remove a lost node for good, so that its allocations are placed elsewhere."""
-    slot = books.nodes.slot_of.get(command.node)
+    slot = store.nodes.slot_of.get(command.node)
     if slot is None:
         return no_such_node(index, command.node)
-    if not books.nodes.entries[slot].lost_index:
+    if not store.nodes.entries[slot].lost_index:
         return NodeResult(
             index=index, node=command.node, code="node-not-lost",
             message=f"{command.node} is not lost, and may run work",
             hint="stop its agent and its workloads first; it is declared lost a few seconds later",
         )  # fmt: skip
-    changes = _lose_all(books, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
-    entry = books.nodes.remove(slot, index)
-    told = _event("removed", entry, index)
+    changes = _end_all_attempts(store, slot, index, command.time_ms, replace(LOST_EXIT, detail="the node was removed"))
+    entry = store.nodes.remove(slot, index)
+    event = _node_event("removed", entry, index)
     return NodeResult(
-        index=index, node=command.node, generation=entry.generation, outcome="removed", changes=(*changes, told)
+        index=index, node=command.node, generation=entry.generation, outcome="removed", changes=(*changes, event)
     )
 
 
-def _join(books: Books, index: int, command: RegisterNode) -> NodeResult:
-    if len(books.nodes) >= NODES_MAX:
+def _join(store: StateStore, index: int, command: RegisterNode) -> NodeResult:
+    if len(store.nodes) >= NODES_MAX:
         return NodeResult(
             index=index,
             node=command.node,
@@ -126,18 +126,18 @@ def _join(books: Books, index: int, command: RegisterNode) -> NodeResult:
             message=f"{NODES_MAX} nodes are registered",
             hint="start another cluster",
         )
-    if (refused := _too_many_names(books, index, command)) is not None:
-        return refused
+    if (rejected := _too_many_names(store, index, command)) is not None:
+        return rejected
     entry = _registration(command, NodeState.READY, 1, index)
-    slot = books.nodes.add(entry)
-    changes = [_event("register", entry, index)]
-    if slot in books.nodes.evicting:
-        changes.append(marked(entry, index, command.time_ms, ()))
+    slot = store.nodes.add(entry)
+    changes = [_node_event("register", entry, index)]
+    if slot in store.nodes.evicting:
+        changes.append(labels_taints_event(entry, index, command.time_ms, ()))
     return NodeResult(index=index, node=command.node, generation=1, outcome="registered", changes=tuple(changes))
 
 
-def _too_many_names(books: Books, index: int, command: RegisterNode) -> NodeResult | None:
-    if books.nodes.room.admits(books.nodes.slot_of.get(command.node), command.capacity.extended):
+def _too_many_names(store: StateStore, index: int, command: RegisterNode) -> NodeResult | None:
+    if store.nodes.capacities.can_track(store.nodes.slot_of.get(command.node), command.capacity.extended):
         return None
     return NodeResult(
         index=index,
@@ -178,15 +178,15 @@ def _registration(command: RegisterNode, state: NodeState, generation: int, inde
     )
 
 
-def _lose_all(books: Books, slot: int, index: int, time_ms: int, how: Exit = LOST_EXIT) -> list[Change]:
-    rows = sorted(books.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
-    changes = [books.end(row, how, index=index, time_ms=time_ms) for row in rows]
-    assert not books.nodes.rows[slot], "nothing is left there"
-    books.nodes.stops.clear(slot)
+def _end_all_attempts(store: StateStore, slot: int, index: int, time_ms: int, end: Exit = LOST_EXIT) -> list[Change]:
+    rows = sorted(store.nodes.rows[slot])  # the order decides which rows are reused, so it must survive a restart
+    changes = [store.end(row, end, index=index, time_ms=time_ms) for row in rows]
+    assert not store.nodes.rows[slot], "nothing is left there"
+    store.nodes.stops.clear(slot)
     return changes
 
 
-def _event(do: str, entry: Registration, index: int) -> Change:
+def _node_event(do: str, entry: Registration, index: int) -> Change:
     fields: dict[str, Any] = {
         "do": do,
         "index": index,
@@ -194,8 +194,8 @@ def _event(do: str, entry: Registration, index: int) -> Change:
         "incarnation": entry.incarnation,
         "boot": entry.boot_id,
         "installation": entry.installation,
-        "capacity": shown(entry.capacity),
+        "capacity": capacity_fields(entry.capacity),
         "pool": entry.pool,
-        "state": entry.shown_state,
+        "state": entry.display_state,
     }
     return "node", fields

@@ -13,7 +13,7 @@ WINDOW_MS: Final = 3_600_000
 """How long a migration counts against the rate limit."""
 
 
-class Moved(Struct, frozen=True, array_like=True):
+class Migration(Struct, frozen=True, array_like=True):
     """The migration of the attempt with this `epoch` between two node slots."""
 
     job: int
@@ -21,32 +21,32 @@ class Moved(Struct, frozen=True, array_like=True):
     epoch: int
     source: int
     target: int
-    helped: str
+    beneficiary: str
     """The pending allocation that gets the freed capacity."""
     time_ms: int
 
 
-class Moves:
+class Migrations:
     """The last GPU defragmentation move, and those in the hour before it."""
 
     def __init__(self, jobs: JobTable, attempts: AttemptTable) -> None:
-        self._rows: Objects[tuple[Moved, ...]] = Objects(tuple[Moved, ...])
+        self._rows: Objects[tuple[Migration, ...]] = Objects(tuple[Migration, ...])
         self._jobs = jobs
         self._attempts = attempts
 
-    def add(self, move: Moved) -> None:
+    def add(self, move: Migration) -> None:
         """Record a migration and drop the expired ones."""
         self._rows[0] = (*self.recent(move.time_ms), move)
 
-    def all(self) -> tuple[Moved, ...]:
+    def all(self) -> tuple[Migration, ...]:
         """Return the retained migrations, oldest first."""
         return self._rows.get(0, ())
 
-    def recent(self, time_ms: int) -> list[Moved]:
+    def recent(self, time_ms: int) -> list[Migration]:
         """Return the migrations within `WINDOW_MS` of `time_ms`, in either direction in case a clock was wrong."""
         return [move for move in self.all() if abs(time_ms - move.time_ms) < WINDOW_MS]
 
-    def leaving(self) -> tuple[JobRecord, int] | None:
+    def in_progress(self) -> tuple[JobRecord, int] | None:
         """Return (job, ordinal) of the migrating allocation until its exit is reported. It is nominated but not
         pending.
         """

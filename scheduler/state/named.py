@@ -9,7 +9,7 @@ from scheduler.state.paged import Objects
 T = TypeVar("T")
 
 
-class Named(Generic[T]):
+class NamedRows(Generic[T]):
     """Immutable rows, looked up by name and stored by number.
 
     A new row gets the smallest free number, so a replica restored from a snapshot numbers rows like the others.
@@ -59,7 +59,7 @@ class Named(Generic[T]):
         heapq.heappush(self._free, number)
         return number
 
-    def read_back(self) -> None:
+    def rebuild(self) -> None:
         """Rebuild the name index and free list after loading. Raise ValueError on a duplicate name."""
         numbers = {self._name_of(row): number for number, row in self.rows.items()}
         if len(numbers) != len(self.rows):

@@ -13,9 +13,9 @@ from msgspec import Struct
 
 from scheduler.commands import QUOTAS_MAX, SetNamespace
 from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import DIMENSIONS, Usage, fitting, in_order, is_dimension
-from scheduler.quotas import spelled
-from scheduler.state.named import Named
+from scheduler.engine.shares import DIMENSIONS, Usage, count_within_limits, in_order, is_dimension
+from scheduler.quotas import format_amount
+from scheduler.state.named import NamedRows
 from scheduler.state.paged import Section
 from scheduler.state.results import NamespaceResult
 
@@ -31,7 +31,7 @@ class NamespaceRow(Struct, frozen=True, array_like=True):
     weight: int = 1
 
 
-class Lack(Struct, frozen=True):
+class QuotaShortfall(Struct, frozen=True):
     """A quota that a request would exceed."""
 
     resource: str
@@ -41,7 +41,7 @@ class Lack(Struct, frozen=True):
     """The total amount requested."""
 
     def __str__(self) -> str:
-        quota, taken, need = (spelled(self.resource, amount) for amount in (self.quota, self.taken, self.need))
+        quota, taken, need = (format_amount(self.resource, amount) for amount in (self.quota, self.taken, self.need))
         return f"{self.resource} {taken} of {quota} taken, {need} more needed"
 
 
@@ -53,14 +53,14 @@ class NamespaceTable:
     """
 
     def __init__(self) -> None:
-        self.named: Named[NamespaceRow] = Named(NamespaceRow, lambda row: row.namespace)
+        self.named: NamedRows[NamespaceRow] = NamedRows(NamespaceRow, lambda row: row.namespace)
         self.usage = Usage()
 
     def get(self, namespace: str) -> NamespaceRow:
         """Return the namespace's row, or the defaults if it has none."""
         return self.named.get(namespace) or NamespaceRow(namespace, {})
 
-    def room(self, namespace: str, each: Amounts, taken: Callable[[str], Amounts] | None = None) -> int | None:
+    def quota_left(self, namespace: str, each: Amounts, used: Callable[[str], Amounts] | None = None) -> int | None:
         """Return how many more allocations the quota allows, or None if no quota applies.
 
         Args:
@@ -71,19 +71,19 @@ class NamespaceTable:
         row = self.named.get(namespace)
         if row is None or not row.quota:
             return None
-        return fitting(row.quota, (taken or self.usage.of)(namespace), each)
+        return count_within_limits(row.quota, (used or self.usage.of)(namespace), each)
 
-    def lacks(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[Lack]:
+    def shortfalls(self, namespace: str, each: Amounts, count: int = 1, *, empty: bool = False) -> list[QuotaShortfall]:
         """Return the quotas that `count` more allocations would exceed. With `empty`, ignore the current usage."""
         if namespace not in self.named:
             return []
         taken = {} if empty else self.usage.of(namespace)
-        lacks = [
-            Lack(name, most, taken.get(name, 0), each[name] * count)
-            for name, most in in_order(self.get(namespace).quota).items()
+        candidates = [
+            QuotaShortfall(name, limit, taken.get(name, 0), each[name] * count)
+            for name, limit in in_order(self.get(namespace).quota).items()
             if name in each
         ]
-        return [lack for lack in lacks if lack.taken + lack.need > lack.quota]
+        return [shortfall for shortfall in candidates if shortfall.taken + shortfall.need > shortfall.quota]
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
@@ -92,27 +92,30 @@ class NamespaceTable:
 
 def over_quota(table: NamespaceTable, namespace: str, each: Amounts, count: int = 1) -> dict[str, Any] | None:
     """Describe the quotas that block `count` more allocations, and the smallest change that would help."""
-    lacks = table.lacks(namespace, each, count)
-    if not lacks:
+    shortfalls = table.shortfalls(namespace, each, count)
+    if not shortfalls:
         return None
-    raised = " ".join(f"{lack.resource}={spelled(lack.resource, lack.taken + lack.need)}" for lack in lacks)
-    room_by_stopping = all(lack.need <= lack.quota for lack in lacks)
+    raised = " ".join(
+        f"{shortfall.resource}={format_amount(shortfall.resource, shortfall.taken + shortfall.need)}"
+        for shortfall in shortfalls
+    )
+    stopping_helps = all(shortfall.need <= shortfall.quota for shortfall in shortfalls)
     return {
         "namespace": namespace,
         "lacks": [
-            {name: spelled(lack.resource, getattr(lack, name)) for name in ("quota", "taken", "need")}
-            | {"resource": lack.resource}
-            for lack in lacks
+            {name: format_amount(shortfall.resource, getattr(shortfall, name)) for name in ("quota", "taken", "need")}
+            | {"resource": shortfall.resource}
+            for shortfall in shortfalls
         ],
-        "reason": f"the quota of namespace {namespace} is reached: {'; '.join(map(str, lacks))}",
-        "change": f"skerry namespace set {namespace} {raised}" + ", or stop something in it" * room_by_stopping,
+        "reason": f"the quota of namespace {namespace} is reached: {'; '.join(map(str, shortfalls))}",
+        "change": f"skerry namespace set {namespace} {raised}" + ", or stop something in it" * stopping_helps,
     }
 
 
 def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> NamespaceResult:
     """Change a namespace's quotas and weight."""
     namespace, before = command.namespace, table.get(command.namespace)
-    basis = NamespaceRow(namespace, {}) if command.afresh else before
+    basis = NamespaceRow(namespace, {}) if command.reset else before
     unknown = [name for name in (*command.put, *command.remove) if not is_dimension(name)]
     if unknown:
         return NamespaceResult(
@@ -125,7 +128,7 @@ def set_namespace(table: NamespaceTable, index: int, command: SetNamespace) -> N
             message=f"{NAMESPACES_MAX} namespaces have a quota or a weight",
             hint="remove unused settings; a namespace without a quota or weight needs no entry",
         )  # fmt: skip
-    quota = {**{name: most for name, most in basis.quota.items() if name not in command.remove}, **command.put}
+    quota = {**{name: limit for name, limit in basis.quota.items() if name not in command.remove}, **command.put}
     if len(quota) > QUOTAS_MAX:
         return NamespaceResult(
             index=index, namespace=namespace, code="bad-quota", message=f"that would be {len(quota)} quotas",

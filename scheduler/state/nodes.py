@@ -16,13 +16,13 @@ from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from scheduler.dimensions import EXTENDED_FROM, amounts_of, vector
-from scheduler.engine.gpus import GpuRoom
-from scheduler.engine.levels import Levels
-from scheduler.engine.room import Room
-from scheduler.engine.selectors import Flags, Topology
+from scheduler.engine.gpus import GpuCapacity
+from scheduler.engine.levels import UsageByPriority
+from scheduler.engine.room import NodeCapacities
+from scheduler.engine.selectors import Mask, Topology
 from scheduler.model import DEFAULT_POOL, GPU_LABEL, NO_GPUS, POOL_LABEL, Capacity, Gpus, NodeState, Taint, TaintEffect
 from scheduler.state.columns import Column, Table
-from scheduler.state.marks import Marks
+from scheduler.state.marks import LabelTaintIndex
 from scheduler.state.paged import Objects, Section
 from scheduler.state.pools import PoolTable
 from scheduler.state.stop_records import StopRecords
@@ -70,12 +70,12 @@ class Registration(Struct, frozen=True):
     """
 
     @property
-    def takes_work(self) -> bool:
+    def is_schedulable(self) -> bool:
         """Whether allocations may be placed on the node."""
         return self.state is NodeState.READY and not self.lost_index and self.settled
 
     @property
-    def shown_state(self) -> str:
+    def display_state(self) -> str:
         """The state to display."""
         return "lost" if self.lost_index else self.state.value
 
@@ -119,20 +119,20 @@ class NodeTable:
         """Slots of the draining nodes."""
         self.evicting: dict[int, None] = {}
         """Slots of nodes with NoExecute taints."""
-        self.gpus = GpuRoom()
-        self.marks = Marks()
+        self.gpus = GpuCapacity()
+        self.label_index = LabelTaintIndex()
         self._topology: Topology | None = None
         self._topology_of = (0, 0)
         """The label change count and node count for which `_topology` was computed."""
         self._changed: OrderedDict[int, int] = OrderedDict()
-        self.levels = Levels()
-        self.room = Room()
+        self.by_priority = UsageByPriority()
+        self.capacities = NodeCapacities()
         """The amounts in the form that placement reads. Only the columns are replicated."""
-        self.has = [self.table.columns[name] for name in _SIZES]
+        self.physical = [self.table.columns[name] for name in _SIZES]
         """Physical capacity, by resource."""
-        self.sizes = [Column() for _ in _SIZES]
+        self.allocatable = [Column() for _ in _SIZES]
         """Allocatable capacity: the physical capacity times the pool's overcommit factors."""
-        self.taken = [self.table.columns[name] for name in _USED]
+        self.allocated = [self.table.columns[name] for name in _USED]
         """Allocated amounts. Those of named resources are derived."""
 
     def __len__(self) -> int:
@@ -140,12 +140,12 @@ class NodeTable:
 
     def topology(self) -> Topology:
         """Return the nodes' topology, cached until a label or the number of nodes changes."""
-        if self._topology is None or (self.marks.changes, len(self)) != self._topology_of:
-            self._topology = Topology(self.marks.labels, len(self))
-            self._topology_of = (self.marks.changes, len(self))
+        if self._topology is None or (self.label_index.changes, len(self)) != self._topology_of:
+            self._topology = Topology(self.label_index.labels, len(self))
+            self._topology_of = (self.label_index.changes, len(self))
         return self._topology
 
-    def present(self, absent: Iterable[str]) -> Flags:
+    def present(self, absent: Iterable[str]) -> Mask:
         """Return a mask of all nodes except the named ones. Unknown names are ignored."""
         flags = np.ones(len(self), dtype=bool)
         flags[[self.slot_of[name] for name in absent if name in self.slot_of]] = False
@@ -153,22 +153,22 @@ class NodeTable:
 
     def vector(self, amounts: Capacity) -> tuple[int, ...]:
         """Return amounts in the order of `capacities.resources`."""
-        return vector(amounts, self.room.resources)
+        return vector(amounts, self.capacities.resources)
 
-    def learn(self, names: Collection[str]) -> None:
+    def track_resources(self, names: Collection[str]) -> None:
         """Start tracking these named resources."""
-        before = self.room.resources
-        self.room.learn(names)
-        if self.room.resources is before:
+        before = self.capacities.resources
+        self.capacities.track_resources(names)
+        if self.capacities.resources is before:
             return
-        self.levels.count_resources(len(self.room.resources))
-        for columns in (self.sizes, self.taken):
-            columns += [Column() for _ in self.room.resources[len(columns) :]]
+        self.by_priority.count_resources(len(self.capacities.resources))
+        for columns in (self.allocatable, self.allocated):
+            columns += [Column() for _ in self.capacities.resources[len(columns) :]]
         self._grow()
 
     def _grow(self) -> None:
         """Grow the derived columns to the number of nodes."""
-        for column in (*self.sizes, *self.taken[EXTENDED_FROM:]):
+        for column in (*self.allocatable, *self.allocated[EXTENDED_FROM:]):
             column.grow(len(self))
 
     def entry(self, node: str) -> Registration | None:
@@ -186,7 +186,7 @@ class NodeTable:
         slot = self.table.new_row()
         assert slot == len(self.names), "node slots are never reused"
         self.entries[slot] = registration
-        self._appear(slot, registration)
+        self._init_derived(slot, registration)
         self.table.columns["hash"][slot] = identity_hash(registration.node)
         self.put(slot, registration)
         return slot
@@ -204,7 +204,7 @@ class NodeTable:
         del self.slot_of[old.node]
         return gone
 
-    def _appear(self, slot: int, registration: Registration) -> None:
+    def _init_derived(self, slot: int, registration: Registration) -> None:
         """Initialize the derived data for a node."""
         if slot not in self.removed:
             self.slot_of[registration.node] = slot
@@ -214,11 +214,11 @@ class NodeTable:
         self.stops_index.append(0)
         self._note_state(slot, registration)
 
-    def _mark(self, slot: int, registration: Registration) -> None:
+    def _index_labels(self, slot: int, registration: Registration) -> None:
         if slot in self.removed:
-            self.marks.drop(slot)
+            self.label_index.drop(slot)
         else:
-            self.marks.put(slot, registration)
+            self.label_index.put(slot, registration)
 
     def _note_state(self, slot: int, registration: Registration) -> None:
         if registration.state is NodeState.DRAINING:
@@ -230,16 +230,16 @@ class NodeTable:
         else:
             self.evicting.pop(slot, None)
 
-    def read_back(self, index: int) -> None:
+    def rebuild(self, index: int) -> None:
         """Rebuild the derived data after loading. Every node counts as changed at `index`."""
         for slot, registration in self.entries.items():
             if slot != len(self.names):
                 raise ValueError(f"node slot {len(self.names)} is missing")
-            self._appear(slot, registration)
-            self._mark(slot, registration)
+            self._init_derived(slot, registration)
+            self._index_labels(slot, registration)
             self.gpus.put(slot, registration.gpus.count)
-            self._measure(slot, registration)
-            self.room.taken[slot] = [column[slot] for column in self.taken]
+            self._update_capacity(slot, registration)
+            self.capacities.allocated[slot] = [column[slot] for column in self.allocated]
             self.touch(slot, index)
 
     def sections(self) -> dict[str, Section]:
@@ -253,40 +253,42 @@ class NodeTable:
         """Replace a node's registration."""
         assert registration.node == self.entries[slot].node, "a slot belongs to one node for ever"
         self.entries[slot] = registration
-        self._mark(slot, registration)
+        self._index_labels(slot, registration)
         self._note_state(slot, registration)
         self.gpus.put(slot, registration.gpus.count)
         self.table.columns["generation"][slot] = registration.generation
-        self.table.columns["ready"][slot] = int(registration.takes_work)
-        self._measure(slot, registration)
+        self.table.columns["ready"][slot] = int(registration.is_schedulable)
+        self._update_capacity(slot, registration)
         self.touch(slot, registration.registered_index)
 
-    def _measure(self, slot: int, registration: Registration) -> None:
+    def _update_capacity(self, slot: int, registration: Registration) -> None:
         """Update a node's physical and allocatable capacity."""
-        self.learn(registration.capacity.extended)
-        has = self.vector(registration.capacity)
-        for column, amount in zip(self.has, has, strict=False):
+        self.track_resources(registration.capacity.extended)
+        physical = self.vector(registration.capacity)
+        for column, amount in zip(self.physical, physical, strict=False):
             column[slot] = amount
         sizes = self.vector(self.offered(registration))
-        for column, size in zip(self.sizes, sizes, strict=True):
+        for column, size in zip(self.allocatable, sizes, strict=True):
             column[slot] = size
-        self.room.put(slot, sizes, has[:EXTENDED_FROM], registration.generation, ready=registration.takes_work)
+        self.capacities.put(
+            slot, sizes, physical[:EXTENDED_FROM], registration.generation, ready=registration.is_schedulable
+        )
 
     def offered(self, registration: Registration) -> Capacity:
         """Return a node's allocatable capacity."""
         return self._pools.overcommit(registration.pool).offered(registration.capacity)
 
-    def pooled(self, pool: str) -> Collection[int]:
+    def slots_in_pool(self, pool: str) -> Collection[int]:
         """Return the slots of a pool's nodes."""
-        return self.marks.labels.get((POOL_LABEL, pool), ())
+        return self.label_index.labels.get((POOL_LABEL, pool), ())
 
-    def offer_anew(self, pool: str) -> None:
+    def update_overcommit(self, pool: str) -> None:
         """Recompute the allocatable capacity of a pool's nodes after its factors changed."""
-        overcommit, (cpus, memories, *_) = self._pools.overcommit(pool), self.sizes
-        for slot in self.pooled(pool):
-            cpu, memory, *_ = self.room.largest[slot]
-            cpus[slot], memories[slot] = offered = overcommit.times(cpu, memory)
-            self.room.offer(slot, offered)
+        overcommit, (cpus, memories, *_) = self._pools.overcommit(pool), self.allocatable
+        for slot in self.slots_in_pool(pool):
+            cpu, memory, *_ = self.capacities.largest[slot]
+            cpus[slot], memories[slot] = offered = overcommit.scale(cpu, memory)
+            self.capacities.set_allocatable(slot, offered)
 
     def set_state(self, slot: int, state: NodeState, index: int) -> Registration:
         """Cordon, drain or uncordon a node. This raises its generation, so older plans are rejected."""
@@ -298,39 +300,39 @@ class NodeTable:
 
     def used(self, slot: int) -> Capacity:
         """Return a node's allocated amounts."""
-        return amounts_of([column[slot] for column in self.taken], self.room.resources)
+        return amounts_of([column[slot] for column in self.allocated], self.capacities.resources)
 
-    def overbooked(self, slot: int) -> list[str]:
+    def overallocated(self, slot: int) -> list[str]:
         """Return the resources of which more is allocated than the node now offers."""
-        room = self.room
-        amounts = zip(room.resources, room.taken[slot], room.sizes[slot], strict=True)
+        capacities = self.capacities
+        amounts = zip(capacities.resources, capacities.allocated[slot], capacities.allocatable[slot], strict=True)
         return sorted(name for name, taken, size in amounts if taken > size)
 
-    def book(self, slot: int, row: int, epoch: int, need: Capacity, ports: tuple[int, ...], priority: int) -> None:
+    def allocate(self, slot: int, row: int, epoch: int, need: Capacity, ports: tuple[int, ...], priority: int) -> None:
         """Allocate an attempt's resources and ports."""
         amounts = self.vector(need)
         self._add(slot, amounts, 1)
-        self.levels.book(slot, priority, row, amounts)
+        self.by_priority.allocate(slot, priority, row, amounts)
         self.rows[slot][row] = epoch
         for port in ports:
             holders = self.port_holders.setdefault(port, {})
             assert slot not in holders, "two attempts hold one port"
             holders[slot] = row
 
-    def hold(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
+    def restore_allocation(self, slot: int, row: int, epoch: int, need: Capacity, priority: int) -> None:
         """Rebuild the derived part of `allocate` after loading."""
-        self.learn(need.extended)
+        self.track_resources(need.extended)
         amounts = self.vector(need)
-        self.levels.book(slot, priority, row, amounts)
+        self.by_priority.allocate(slot, priority, row, amounts)
         self.rows[slot][row] = epoch
         if need.extended:
             self._add(slot, (*(0,) * EXTENDED_FROM, *amounts[EXTENDED_FROM:]), 1)
 
-    def unbook(self, slot: int, row: int, need: Capacity, ports: tuple[int, ...], priority: int = 0) -> None:
+    def release(self, slot: int, row: int, need: Capacity, ports: tuple[int, ...], priority: int = 0) -> None:
         """Undo `allocate`."""
         amounts = self.vector(need)
         self._add(slot, amounts, -1)
-        self.levels.free(slot, priority, row, amounts)
+        self.by_priority.free(slot, priority, row, amounts)
         del self.rows[slot][row]
         for port in ports:
             holders = self.port_holders[port]
@@ -339,13 +341,13 @@ class NodeTable:
                 del self.port_holders[port]
 
     def _add(self, slot: int, amounts: Sequence[int], sign: int) -> None:
-        taken = self.room.taken[slot]
+        taken = self.capacities.allocated[slot]
         for resource, amount in enumerate(amounts):
             if amount:
                 taken[resource] = now = taken[resource] + sign * amount
                 assert now >= 0, "allocated resources cannot be negative"
-                self.taken[resource][slot] = now
-        self.room.changes.note(slot)
+                self.allocated[resource][slot] = now
+        self.capacities.changes.append(slot)
 
     def touch(self, slot: int, index: int) -> None:
         """Record that the node's assignments or registration changed at `index`."""

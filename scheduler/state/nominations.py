@@ -91,7 +91,7 @@ class Nominations:
             if slot not in before:
                 self.nodes.setdefault(slot, {})[job] = None
 
-    def read_back(self) -> None:
+    def rebuild(self) -> None:
         """Rebuild the index by node after loading."""
         for job, each in self.all():
             self.nodes.setdefault(each.slot, {})[job] = None

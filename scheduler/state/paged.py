@@ -61,7 +61,7 @@ class Section(Protocol):
         """Append a page from a snapshot. Raise ValueError or msgspec.DecodeError if it is invalid."""
         ...
 
-    def encode_anew(self) -> None:
+    def reencode(self) -> None:
         """Drop the cached digests of loaded pages, which another version may have encoded differently."""
         ...
 
@@ -112,7 +112,7 @@ class Objects(Generic[T]):
             self._pages.append({})
             self._frozen.append(None)
         if self._frozen[page] is not None:
-            self._own(page)
+            self._make_writable(page)
         values = self._pages[page]
         self._count -= len(values)
         values[number] = value
@@ -134,7 +134,7 @@ class Objects(Generic[T]):
         page = number >> OBJECTS_SHIFT
         if 0 <= page < len(self._pages) and number in self._pages[page]:
             if self._frozen[page] is not None:
-                self._own(page)
+                self._make_writable(page)
             del self._pages[page][number]
             self._count -= 1
 
@@ -145,11 +145,11 @@ class Objects(Generic[T]):
 
     def snapshot(self) -> Objects[T]:
         """Return a copy-on-write snapshot in O(pages)."""
-        still: Objects[T] = object.__new__(Objects)
+        copy: Objects[T] = object.__new__(Objects)
         self.freeze()
-        still._pages, still._frozen = list(self._pages), list(self._frozen)
-        still._count, still._decoder = self._count, self._decoder
-        return still
+        copy._pages, copy._frozen = list(self._pages), list(self._frozen)
+        copy._count, copy._decoder = self._count, self._decoder
+        return copy
 
     def freeze(self) -> list[Page]:
         """See `Section`."""
@@ -168,11 +168,11 @@ class Objects(Generic[T]):
         self._frozen.append(_objects_page(values, content))
         self._count += len(values)
 
-    def encode_anew(self) -> None:
+    def reencode(self) -> None:
         """See `Section`."""
         self._frozen = [None] * len(self._pages)
 
-    def _own(self, page: int) -> None:
+    def _make_writable(self, page: int) -> None:
         self._pages[page] = dict(self._pages[page])
         self._frozen[page] = None
 
@@ -199,7 +199,7 @@ class Value(Generic[T]):
         """See `Section`."""
         self._put(self._decoder.decode(content))
 
-    def encode_anew(self) -> None:
+    def reencode(self) -> None:
         """Do nothing: no encoding is cached."""
 
 

@@ -16,71 +16,75 @@ from scheduler.commands import Placement, Plan
 from scheduler.engine.marks import untolerated
 from scheduler.model import ALL_POOLS
 from scheduler.state.allocations import NONE
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.ganging import check_gang
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
-from scheduler.state.preempting import Fault, check_capacity, check_gpus, check_victims, nominate, victims_of
-from scheduler.state.results import Change, PlanResult, Refusal
-from scheduler.state.ruling import check_constraints, without
-from scheduler.taints import spelled
+from scheduler.state.preempting import Rejection, check_capacity, check_gpus, check_victims, nominate, victims_of
+from scheduler.state.results import Change, PlanResult, RejectedPlacement
+from scheduler.state.ruling import check_constraints, ignoring_attempts
+from scheduler.taints import format_taint
 
-_NOTHING: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
+_NO_RESOURCE_FIELDS: Final[Mapping[str, Any]] = {"requests": {}, "ports": []}
 """The trace fields for the resources of a rejected placement."""
 
 
-def apply_plan(books: Books, index: int, plan: Plan) -> PlanResult:
+def apply_plan(store: StateStore, index: int, plan: Plan) -> PlanResult:
     """Commit the placements that are still valid, and reject each of the others with a reason."""
     placed: list[tuple[str, int, int]] = []
-    refused: list[Refusal] = []
+    rejected: list[RejectedPlacement] = []
     changes: list[Change] = []
-    for job, ordinal, placement, fault in _judged(books, plan):
-        if fault is not None:
+    for job, ordinal, placement, rejection in _checked_placements(store, plan):
+        if rejection is not None:
             if job is not None and not job.spec.gang:  # it loses its nomination and is planned again
-                books.nominations.drop(job.number, ordinal)
-            refused.append(Refusal(placement.allocation, placement.attempt, placement.node, *fault))
-            changes.append(_event(books, plan, placement, index, "refuse", f"{fault[0]}: {fault[1]}"))
+                store.nominations.drop(job.number, ordinal)
+            rejected.append(RejectedPlacement(placement.allocation, placement.attempt, placement.node, *rejection))
+            changes.append(_place_event(store, plan, placement, index, "refuse", f"{rejection[0]}: {rejection[1]}"))
             continue
         assert job is not None, "a checked placement names a job"
         if placement.victims is not None:
-            changes.append(nominate(books, job, ordinal, placement, index))
+            changes.append(nominate(store, job, ordinal, placement, index))
             continue
-        slot = books.nodes.slot_of[placement.node]
-        row = books.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
+        slot = store.nodes.slot_of[placement.node]
+        row = store.place(job, ordinal, slot, index=index, time_ms=plan.time_ms)
         placed.append((placement.allocation, placement.attempt, index))
-        taken = job.takes_shown | books.gpus_shown(row) if job.spec.gpu_thousandths else job.takes_shown
-        changes.append(_event(books, plan, placement, index, "bind", plan.why, taken))
-    return PlanResult(index=index, placed=tuple(placed), refused=tuple(refused), changes=tuple(changes))
+        resources = job.resource_fields | store.gpu_fields(row) if job.spec.gpu_thousandths else job.resource_fields
+        changes.append(_place_event(store, plan, placement, index, "bind", plan.why, resources))
+    return PlanResult(index=index, placed=tuple(placed), refused=tuple(rejected), changes=tuple(changes))
 
 
-def _judged(books: Books, plan: Plan) -> Iterator[tuple[JobRecord | None, int, Placement, Fault | None]]:
+def _checked_placements(
+    store: StateStore, plan: Plan
+) -> Iterator[tuple[JobRecord | None, int, Placement, Rejection | None]]:
     """Yield (job, ordinal, placement or its fallback, rejection). Apply each before requesting the next.
 
     A gang's members are yielded consecutively, so that no other placement can invalidate their joint check.
     """
-    located = [(*books.locate(placement.allocation), placement) for placement in plan.placements]
+    located = [(*store.locate(placement.allocation), placement) for placement in plan.placements]
     gangs = _gangs(located)
     for job, ordinal, placement in located:
         if job is None:
             yield None, 0, placement, ("no-such-job", "the job is gone")
         elif job.id not in gangs:
-            with without(books, victims_of(books, placement)):
-                fault = _fault(books, job, ordinal, placement, plan.ring_epoch)
-            spare = None if fault is None else find_fallback(books, job, ordinal, placement, plan.ring_epoch)
-            yield (job, ordinal, placement, fault) if spare is None else (job, ordinal, spare, None)
+            with ignoring_attempts(store, victims_of(store, placement)):
+                rejection = _check_placement(store, job, ordinal, placement, plan.ring_epoch)
+            spare = None if rejection is None else find_fallback(store, job, ordinal, placement, plan.ring_epoch)
+            yield (job, ordinal, placement, rejection) if spare is None else (job, ordinal, spare, None)
         elif members := gangs[job.id]:
 
-            def one(ordinal: int, placement: Placement, others: int | None, gang: JobRecord = job) -> Fault | None:
-                return _fault(books, gang, ordinal, placement, plan.ring_epoch, others)
+            def check_member(
+                ordinal: int, placement: Placement, others: int | None, gang: JobRecord = job
+            ) -> Rejection | None:
+                return _check_placement(store, gang, ordinal, placement, plan.ring_epoch, others)
 
-            with without(books, [row for _, member in members for row in victims_of(books, member)]):
-                fault = check_gang(books, job, members, one)
-            books.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
-            if fault is None and books.nominations.of(job.number):
-                books.nominations.drop_all(job.number)
-                books.jobs.eased += 1  # members may have moved away from the held capacity
+            with ignoring_attempts(store, [row for _, member in members for row in victims_of(store, member)]):
+                rejection = check_gang(store, job, members, check_member)
+            store.nominations.drop_unless_held(job.number)  # a stale plan must not cost a member its capacity
+            if rejection is None and store.nominations.of(job.number):
+                store.nominations.drop_all(job.number)
+                store.jobs.unblock_events += 1  # members may have moved away from the held capacity
             for member in members:
-                yield job, *member, fault
+                yield job, *member, rejection
             members.clear()
 
 
@@ -94,24 +98,30 @@ def _gangs(located: Sequence[tuple[JobRecord | None, int, Placement]]) -> dict[s
 
 
 def find_fallback(
-    books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int
 ) -> Placement | None:
     """Return the placement on its first fallback node that passes every check, or None."""
     for node, generation in placement.spares:
         other = replace(placement, node=node, node_generation=generation, spares=())
-        if _fault(books, job, ordinal, other, ring_epoch) is None:
+        if _check_placement(store, job, ordinal, other, ring_epoch) is None:
             return other
     return None
 
 
-def _event(
-    books: Books, plan: Plan, placement: Placement, index: int, do: str, why: str, taken: Mapping[str, Any] = _NOTHING
+def _place_event(
+    store: StateStore,
+    plan: Plan,
+    placement: Placement,
+    index: int,
+    do: str,
+    why: str,
+    resources: Mapping[str, Any] = _NO_RESOURCE_FIELDS,
 ) -> Change:
     """Return the `place` trace event for a committed or rejected placement.
 
     It includes the shard epoch and the node's owner, both at planning time and now.
     """
-    shards = books.shards
+    shards = store.shards
     fields = {
         "do": do,
         "index": index,
@@ -120,7 +130,7 @@ def _event(
         "job": placement.allocation.rpartition(".")[0],
         "node": placement.node,
         "epoch": index,
-        **taken,
+        **resources,
         "by": plan.decided_by,
         "why": why,
         "ring": plan.ring_epoch,
@@ -132,56 +142,56 @@ def _event(
     return "place", fields
 
 
-def _fault(
-    books: Books, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0
-) -> Fault | None:
+def _check_placement(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, ring_epoch: int, others: int | None = 0
+) -> Rejection | None:
     """Run all checks. `others` is the number of other gang members on the node. None skips the capacity check."""
     return (
-        check_job(books, job, ordinal, placement)
-        or check_quota(books, job)
-        or check_node(books, job, ordinal, placement, others)
-        or check_constraints(books, job, placement.node)
-        or _check_shard_owner(books, placement, ring_epoch)
+        check_job(store, job, ordinal, placement)
+        or check_quota(store, job)
+        or check_node(store, job, ordinal, placement, others)
+        or check_constraints(store, job, placement.node)
+        or _check_shard_owner(store, placement, ring_epoch)
     )
 
 
-def _check_shard_owner(books: Books, placement: Placement, ring_epoch: int) -> Fault | None:
-    shards = books.shards
+def _check_shard_owner(store: StateStore, placement: Placement, ring_epoch: int) -> Rejection | None:
+    shards = store.shards
     if shards.moved_since(placement.node, ring_epoch):
         owner = shards.owner(placement.node)
         return "node-moved", f"{owner} owns the node at epoch {shards.epoch}, the plan was made at {ring_epoch}"
     return None
 
 
-def check_job(books: Books, job: JobRecord, ordinal: int, placement: Placement) -> Fault | None:
+def check_job(store: StateStore, job: JobRecord, ordinal: int, placement: Placement) -> Rejection | None:
     """Check that the job still wants this attempt."""
     if job.stopped:
         return "job-stopped", "the job was stopped"
     if placement.job_version != job.version:
         return "job-changed", f"the job is at version {job.version}, the plan was made for {placement.job_version}"
     row = job.newest_row(ordinal)
-    if books.is_holding(row):
-        return "already-placed", f"epoch {books.attempts.epoch[row]} of it is still live"
-    if ordinal not in job.waiting:
+    if store.is_holding(row):
+        return "already-placed", f"epoch {store.attempts.epoch[row]} of it is still live"
+    if ordinal not in job.pending:
         return "not-wanted", "the allocation needs no attempt"
-    expected = 1 if row == NONE else books.attempts.attempt[row] + 1
+    expected = 1 if row == NONE else store.attempts.attempt[row] + 1
     if placement.attempt != expected:
         return "already-placed", f"the next attempt is {expected}, not {placement.attempt}"
     return None
 
 
-def check_quota(books: Books, job: JobRecord) -> Fault | None:
+def check_quota(store: StateStore, job: JobRecord) -> Rejection | None:
     """Check that the namespace's quota allows one more allocation of the job."""
-    lacks = books.namespaces.lacks(job.namespace, job.takes)
-    return ("over-quota", f"the quota of namespace {job.namespace}: {lacks[0]}") if lacks else None
+    shortfalls = store.namespaces.shortfalls(job.namespace, job.usage)
+    return ("over-quota", f"the quota of namespace {job.namespace}: {shortfalls[0]}") if shortfalls else None
 
 
-def _selects(books: Books, job: JobRecord, slot: int) -> bool:
-    labels = books.nodes.marks.labels
+def _selects(store: StateStore, job: JobRecord, slot: int) -> bool:
+    labels = store.nodes.label_index.labels
     return all(slot in labels.get(label, ()) for label in job.spec.node_selector)
 
 
-def _idle(node: Registration) -> Fault:
+def _unschedulable_reason(node: Registration) -> Rejection:
     """Return why a node is unschedulable."""
     if node.lost_index:
         return "node-lost", "the node was declared lost"
@@ -190,31 +200,33 @@ def _idle(node: Registration) -> Fault:
     return "node-not-ready", f"the node is {node.state}"
 
 
-def check_node(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int | None) -> Fault | None:
+def check_node(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int | None
+) -> Rejection | None:
     """Check that the node can take the placement and `others` more gang members. None skips the capacity check."""
-    nodes = books.nodes
+    nodes = store.nodes
     slot = nodes.slot_of.get(placement.node)
     if slot is None:
         return "no-such-node", "the node is not registered"
     entry = nodes.entries[slot]
-    if not nodes.room.ready[slot]:
-        return _idle(entry)
+    if not nodes.capacities.ready[slot]:
+        return _unschedulable_reason(entry)
     if entry.generation != placement.node_generation:
         return "node-changed", f"the node is at generation {entry.generation}, not {placement.node_generation}"
     if job.spec.pool not in (entry.pool, ALL_POOLS):
         return "other-pool", f"the node is in pool {entry.pool}, the job goes to {job.spec.pool}"
-    if job.spec.node_selector and not _selects(books, job, slot):
+    if job.spec.node_selector and not _selects(store, job, slot):
         return "node-not-selected", "the node lacks a label of the job's nodeSelector"
     if (
-        nodes.marks.taints
+        nodes.label_index.taints
         and (taints := entry.all_taints())
-        and (repelling := untolerated(job.spec.tolerations, taints))
+        and (blocking := untolerated(job.spec.tolerations, taints))
     ):
-        return "node-tainted", f"the job does not tolerate {spelled(repelling[0])}"
+        return "node-tainted", f"the job does not tolerate {format_taint(blocking[0])}"
     if others is None:
         return None
     return (
-        check_victims(books, job, placement)
-        or check_gpus(books, job, ordinal, placement, others)
-        or check_capacity(books, job, ordinal, placement, others)
+        check_victims(store, job, placement)
+        or check_gpus(store, job, ordinal, placement, others)
+        or check_capacity(store, job, ordinal, placement, others)
     )

@@ -7,7 +7,7 @@ from msgspec import Struct
 from scheduler.commands import RemovePool, SetPool
 from scheduler.model import DEFAULT_POOL
 from scheduler.overcommit import NO_OVERCOMMIT, Overcommit
-from scheduler.state.named import Named
+from scheduler.state.named import NamedRows
 from scheduler.state.paged import Section
 from scheduler.state.results import Change, PoolResult
 
@@ -28,7 +28,7 @@ class PoolTable:
     """The overcommit factors of node pools. A pool without a row is not overcommitted."""
 
     def __init__(self) -> None:
-        self.named: Named[PoolRow] = Named(PoolRow, lambda row: row.pool)
+        self.named: NamedRows[PoolRow] = NamedRows(PoolRow, lambda row: row.pool)
 
     def overcommit(self, pool: str) -> Overcommit:
         """Return a pool's overcommit factors."""
@@ -40,9 +40,9 @@ class PoolTable:
         return {"pools/rows": self.named.rows}
 
 
-def exists(pools: PoolTable, nodes: NodeTable, pool: str) -> bool:
+def pool_exists(pools: PoolTable, nodes: NodeTable, pool: str) -> bool:
     """Return whether the pool is the default one, was created with SetPool or has nodes."""
-    return pool == DEFAULT_POOL or pool in pools.named or bool(nodes.pooled(pool))
+    return pool == DEFAULT_POOL or pool in pools.named or bool(nodes.slots_in_pool(pool))
 
 
 def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -> PoolResult:
@@ -60,8 +60,8 @@ def set_pool(pools: PoolTable, nodes: NodeTable, index: int, command: SetPool) -
     if row == before:
         return PoolResult(index=index, pool=pool, outcome="unchanged")
     pools.named.put(row)
-    nodes.offer_anew(pool)
-    return PoolResult(index=index, pool=pool, outcome="set", changes=(_event(index, row),))
+    nodes.update_overcommit(pool)
+    return PoolResult(index=index, pool=pool, outcome="set", changes=(_pool_event(index, row),))
 
 
 def remove_pool(pools: PoolTable, nodes: NodeTable, index: int, command: RemovePool) -> PoolResult:
@@ -70,10 +70,10 @@ def remove_pool(pools: PoolTable, nodes: NodeTable, index: int, command: RemoveP
     if pool not in pools.named:
         return PoolResult(index=index, pool=pool, outcome="unchanged")
     pools.named.remove(pool)
-    nodes.offer_anew(pool)
-    return PoolResult(index=index, pool=pool, outcome="removed", changes=(_event(index, PoolRow(pool)),))
+    nodes.update_overcommit(pool)
+    return PoolResult(index=index, pool=pool, outcome="removed", changes=(_pool_event(index, PoolRow(pool)),))
 
 
-def _event(index: int, row: PoolRow) -> Change:
+def _pool_event(index: int, row: PoolRow) -> Change:
     cpu, memory = row.overcommit.cpu_percent, row.overcommit.memory_percent
     return "pool", {"index": index, "pool": row.pool, "cpu_percent": cpu, "memory_percent": memory}

@@ -14,105 +14,109 @@ import numpy as np
 from scheduler.commands import Placement
 from scheduler.dimensions import RESOURCES, vector
 from scheduler.engine import gpus
-from scheduler.engine.ports import shown
-from scheduler.engine.room import Room
+from scheduler.engine.ports import format_port
+from scheduler.engine.room import NodeCapacities
 from scheduler.model import AllocationState
 from scheduler.state.allocations import NONE
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nominations import Nomination
 from scheduler.state.results import Change
 from scheduler.units import format_gpu
 
-Fault = tuple[str, str]
+Rejection = tuple[str, str]
 """(code, reason)."""
 
 
-def holding(books: Books) -> Iterator[tuple[JobRecord, Nomination]]:
+def valid_nominations(store: StateStore) -> Iterator[tuple[JobRecord, Nomination]]:
     """Yield every valid nomination with its job."""
-    for slot in books.nominations.slots():
-        yield from standing_on(books, slot)
+    for slot in store.nominations.slots():
+        yield from valid_nominations_on(store, slot)
 
 
-def standing_on(books: Books, slot: int) -> list[tuple[JobRecord, Nomination]]:
+def valid_nominations_on(store: StateStore, slot: int) -> list[tuple[JobRecord, Nomination]]:
     """Return the valid nominations on a node.
 
     Once nothing is stopping there, only those that fit stay valid, highest priority first. A higher-priority allocation
     may have taken the capacity in the meantime.
     """
-    entry, attempts, found = books.nodes.entries[slot], books.attempts, []
-    for number, nomination in books.nominations.on(slot):
-        job = books.jobs.by_number.get(number)
+    entry, attempts, found = store.nodes.entries[slot], store.attempts, []
+    for number, nomination in store.nominations.on(slot):
+        job = store.jobs.by_number.get(number)
         if job is None or job.version != nomination.version:
             continue
-        waits = nomination.ordinal in job.waiting and books.namespaces.room(job.namespace, job.takes) != 0
-        if not waits and books.moves.leaving() != (job, nomination.ordinal):
+        is_pending = nomination.ordinal in job.pending and store.namespaces.quota_left(job.namespace, job.usage) != 0
+        if not is_pending and store.moves.in_progress() != (job, nomination.ordinal):
             continue
-        if entry.takes_work and entry.generation == nomination.generation:
+        if entry.is_schedulable and entry.generation == nomination.generation:
             found.append((job, nomination))
-    if not found or any(attempts.stop_index[row] for row in books.nodes.rows[slot]):
+    if not found or any(attempts.stop_index[row] for row in store.nodes.rows[slot]):
         return found
-    nodes = books.nodes
-    left = list(map(sub, nodes.room.sizes[slot], nodes.room.taken[slot]))
+    nodes = store.nodes
+    left = list(map(sub, nodes.capacities.allocatable[slot], nodes.capacities.allocated[slot]))
     devices = np.array(nodes.gpus.free_of(slot))
-    stands = []
+    valid = []
     for job, nomination in sorted(found, key=lambda pair: (-pair[0].spec.priority, pair[0].number)):
         need, gpu = nodes.vector(job.need), job.spec.gpu_thousandths
-        open_ = not any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
-        open_ = open_ and (not gpu or gpus.has(devices, gpu))
-        if open_ and all(want <= max(0, have) for want, have in zip(need, left, strict=True)):
+        is_free = not any(slot in nodes.port_holders.get(port, ()) for port in job.ports)
+        is_free = is_free and (not gpu or gpus.fits_node(devices, gpu))
+        if is_free and all(want <= max(0, have) for want, have in zip(need, left, strict=True)):
             left = list(map(sub, left, need))
             devices = gpus.left_after(devices, gpu) if gpu else devices
-            stands.append((job, nomination))
-    return stands
+            valid.append((job, nomination))
+    return valid
 
 
-def check_capacity(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
+def check_capacity(
+    store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int
+) -> Rejection | None:
     """Check capacity and ports for one allocation and `others` more of its gang, with the victims removed."""
-    nodes, victims = books.nodes, victims_of(books, placement) if placement.victims else ()
+    nodes, victims = store.nodes, victims_of(store, placement) if placement.victims else ()
     slot = nodes.slot_of[placement.node]
-    need, taken = nodes.vector(job.need), nodes.room.taken[slot]
+    need, in_use = nodes.vector(job.need), nodes.capacities.allocated[slot]
     for row in victims:
-        taken = list(map(sub, taken, nodes.vector(books.attempts.need(row))))
+        in_use = list(map(sub, in_use, nodes.vector(store.attempts.need(row))))
     is_nominated = False
-    for other, nomination in standing_on(books, slot) if slot in books.nominations.nodes else ():
+    for other, nomination in valid_nominations_on(store, slot) if slot in store.nominations.nodes else ():
         if _is_own(job, ordinal, other, nomination):
             is_nominated = True
         elif other.spec.priority >= job.spec.priority:
-            taken = list(map(add, taken, nodes.vector(other.need)))
+            in_use = list(map(add, in_use, nodes.vector(other.need)))
             if kept := [port for port in job.ports if port in other.ports]:
-                return "port-taken", f"port {shown(kept[0])} is reserved for {other.id}"
+                return "port-taken", f"port {format_port(kept[0])} is reserved for {other.id}"
     # A reservation does not block an allocation that was nominated earlier.
-    if not is_nominated and (reserved := books.reservations.kept_from(job, slot)) is not None:
-        taken = list(map(add, taken, reserved[1]))
+    if not is_nominated and (reserved := store.reservations.withheld_from(job, slot)) is not None:
+        in_use = list(map(add, in_use, reserved[1]))
     if others:
-        taken = [amount + others * each for amount, each in zip(taken, need, strict=True)]
-    unknown = job.need.extended and job.need.extended.keys() - nodes.room.resources
-    if (unknown or not nodes.room.fits(slot, need, taken)) and (lack := _lack(nodes.room, slot, job, taken)):
-        return lack
+        in_use = [amount + others * each for amount, each in zip(in_use, need, strict=True)]
+    unknown = job.need.extended and job.need.extended.keys() - nodes.capacities.resources
+    if (unknown or not nodes.capacities.fits(slot, need, in_use)) and (
+        rejection := _check_amounts(nodes.capacities, slot, job, in_use)
+    ):
+        return rejection
     for port in job.ports:
-        if others or books.nodes.port_holders.get(port, {}).get(slot, NONE) not in (NONE, *victims):
-            return "port-taken", f"port {shown(port)} is taken on the node"
+        if others or store.nodes.port_holders.get(port, {}).get(slot, NONE) not in (NONE, *victims):
+            return "port-taken", f"port {format_port(port)} is taken on the node"
     return None
 
 
-def check_gpus(books: Books, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Fault | None:
+def check_gpus(store: StateStore, job: JobRecord, ordinal: int, placement: Placement, others: int) -> Rejection | None:
     """Check GPUs for one allocation and `others` more of its gang, with the victims removed."""
-    asked = job.spec.gpu_thousandths
-    if not asked:
+    requested = job.spec.gpu_thousandths
+    if not requested:
         return None
-    slot = books.nodes.slot_of[placement.node]
-    left = np.array(books.nodes.gpus.free_of(slot))
-    for row in victims_of(books, placement):
-        if (held := books.attempts.gpus.get(row)) is not None:
+    slot = store.nodes.slot_of[placement.node]
+    left = np.array(store.nodes.gpus.free_of(slot))
+    for row in victims_of(store, placement):
+        if (held := store.attempts.gpus.get(row)) is not None:
             left[list(held.devices)] += held.thousandths
-    for other, nomination in standing_on(books, slot) if slot in books.nominations.nodes else ():
+    for other, nomination in valid_nominations_on(store, slot) if slot in store.nominations.nodes else ():
         gpu = 0 if _is_own(job, ordinal, other, nomination) else other.spec.gpu_thousandths
         if gpu and other.spec.priority >= job.spec.priority:
             left = gpus.left_after(left, gpu)
-    if gpus.times(left, asked, others + 1) > others:
+    if gpus.fit_count(left, requested, others + 1) > others:
         return None
-    return "no-gpu", f"needs {format_gpu(asked)} GPU, {gpus.spelled_free(left.tolist())} free"
+    return "no-gpu", f"needs {format_gpu(requested)} GPU, {gpus.format_free(left.tolist())} free"
 
 
 def _is_own(job: JobRecord, ordinal: int, other: JobRecord, nomination: Nomination) -> bool:
@@ -120,58 +124,60 @@ def _is_own(job: JobRecord, ordinal: int, other: JobRecord, nomination: Nominati
     return other is job and (job.spec.gang or nomination.ordinal == ordinal)
 
 
-def _lack(room: Room, slot: int, job: JobRecord, taken: Sequence[int]) -> Fault | None:
+def _check_amounts(capacities: NodeCapacities, slot: int, job: JobRecord, in_use: Sequence[int]) -> Rejection | None:
     """Return the rejection for the first resource that the node lacks, or None."""
-    asked = zip(RESOURCES, vector(job.need), room.sizes[slot], taken, room.largest[slot], strict=False)
-    for name, want, whole, used, largest in asked:
-        if want > (free := max(0, min(whole - used, largest))):
-            return f"no-{name}", f"needs {want} {name}, {free} of {whole} are free"
+    requested = zip(
+        RESOURCES, vector(job.need), capacities.allocatable[slot], in_use, capacities.largest[slot], strict=False
+    )
+    for name, want, total, used, largest in requested:
+        if want > (free := max(0, min(total - used, largest))):
+            return f"no-{name}", f"needs {want} {name}, {free} of {total} are free"
     # Replicas may order named resources differently, but must give the same reason.
     for name, want in sorted(job.need.extended.items()):
-        position = room.resources.index(name) if name in room.resources else None
-        whole, used = (0, 0) if position is None else (room.sizes[slot][position], taken[position])
-        if want > (free := max(0, whole - used)):
-            return "no-resource", f"needs {want} {name}, {free} of {whole} are free"
+        position = capacities.resources.index(name) if name in capacities.resources else None
+        total, used = (0, 0) if position is None else (capacities.allocatable[slot][position], in_use[position])
+        if want > (free := max(0, total - used)):
+            return "no-resource", f"needs {want} {name}, {free} of {total} are free"
     return None
 
 
-def check_victims(books: Books, job: JobRecord, placement: Placement) -> Fault | None:
+def check_victims(store: StateStore, job: JobRecord, placement: Placement) -> Rejection | None:
     """Check that the job may preempt the placement's victims."""
     if placement.victims is None:
         return None
     if job.spec.preemption == "Never":
         return "may-not-preempt", "the job's preemptionPolicy is Never"
-    slot, attempts = books.nodes.slot_of[placement.node], books.attempts
-    for (allocation, epoch), row in zip(placement.victims, victims_of(books, placement), strict=True):
-        if not books.is_live(row) or attempts.node[row] != slot:
+    slot, attempts = store.nodes.slot_of[placement.node], store.attempts
+    for (allocation, epoch), row in zip(placement.victims, victims_of(store, placement), strict=True):
+        if not store.is_live(row) or attempts.node[row] != slot:
             return "no-such-victim", f"{allocation} of epoch {epoch} is no longer on the node"
-        ends = attempts.standing(row) is AllocationState.STOPPING
+        ends = attempts.effective_state(row) is AllocationState.STOPPING
         if not ends and attempts.priority[row] >= job.spec.priority:
             return "victim-too-important", f"{allocation} does not have a lower priority than the job"
-    return check_budgets(books, placement)
+    return check_budgets(store, placement)
 
 
-def check_budgets(books: Books, *placements: Placement) -> Fault | None:
+def check_budgets(store: StateStore, *placements: Placement) -> Rejection | None:
     """Check disruption budgets, which other plans may have used up in the meantime."""
-    broken = books.budgets.broken_by(dict.fromkeys(row for each in placements for row in victims_of(books, each)))
-    return ("budget-used-up", broken) if broken else None
+    violation = store.budgets.violation(dict.fromkeys(row for each in placements for row in victims_of(store, each)))
+    return ("budget-used-up", violation) if violation else None
 
 
-def nominate(books: Books, job: JobRecord, ordinal: int, placement: Placement, index: int) -> Change:
+def nominate(store: StateStore, job: JobRecord, ordinal: int, placement: Placement, index: int) -> Change:
     """Stop the victims and nominate the node. The caller has checked every rule."""
-    rows = victims_of(books, placement)
+    rows = victims_of(store, placement)
     # the others are stopping already
-    names = [books.allocation_of(row) for row in rows if not books.attempts.stop_index[row]]
-    books.attempts.note_cause(rows, f"it was preempted by {placement.allocation} (priority {job.spec.priority})")
-    books.order_stop_rows(np.array(rows, dtype=np.int64), index)
-    slot = books.nodes.slot_of[placement.node]
-    books.nominations.put(job.number, Nomination(ordinal, slot, placement.node_generation, job.version))
-    books.reservations.end(job)
+    names = [store.allocation_of(row) for row in rows if not store.attempts.stop_index[row]]
+    store.attempts.note_cause(rows, f"it was preempted by {placement.allocation} (priority {job.spec.priority})")
+    store.order_stop_rows(np.array(rows, dtype=np.int64), index)
+    slot = store.nodes.slot_of[placement.node]
+    store.nominations.put(job.number, Nomination(ordinal, slot, placement.node_generation, job.version))
+    store.reservations.end(job)
     return "preempt", {
         "index": index, "job": job.id, "allocation": placement.allocation, "node": placement.node, "victims": names
     }  # fmt: skip
 
 
-def victims_of(books: Books, placement: Placement) -> list[int]:
+def victims_of(store: StateStore, placement: Placement) -> list[int]:
     """Return the rows of the placement's victims."""
-    return [books.find(allocation, epoch) for allocation, epoch in placement.victims or ()]
+    return [store.find(allocation, epoch) for allocation, epoch in placement.victims or ()]

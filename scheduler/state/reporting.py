@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from scheduler.commands import AllocationStatus, ReportStatus, StopUnknown
 from scheduler.model import AllocationState, Exit, ExitReason
 from scheduler.state.allocations import NONE, AttemptTable
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.results import Change, StatusResult, StopsResult
 
 RUNNING = "running"
@@ -18,16 +18,18 @@ CGROUP_MAX = 1024
 DETAIL_MAX = 1024
 """The most characters of an exit's detail text that are stored."""
 
-_UNTOLD = Exit(code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node did not say how")
+_UNREPORTED_EXIT = Exit(
+    code=None, signal=None, reason=ExitReason.LOST, status_known=False, detail="the node did not say how"
+)
 
 
-def report(books: Books, index: int, command: ReportStatus) -> StatusResult:
+def report(store: StateStore, index: int, command: ReportStatus) -> StatusResult:
     """Apply a node's reports in their order.
 
     A report counts only from the node's registered incarnation, and only with a higher
     sequence than the last one about that attempt.
     """
-    entry = books.nodes.entry(command.node)
+    entry = store.nodes.entry(command.node)
     if entry is None:
         return StatusResult(
             index=index, code="no-such-node", message=f"{command.node} is not registered", hint="register it first"
@@ -46,31 +48,31 @@ def report(books: Books, index: int, command: ReportStatus) -> StatusResult:
             message=f"{command.node} was declared lost at index {entry.lost_index}",
             hint="reconnect and register again",
         )
-    slot = books.nodes.slot_of[command.node]
+    slot = store.nodes.slot_of[command.node]
     applied = stale = 0
     unknown: list[tuple[str, int]] = []
     changes: list[Change] = []
-    taken: list[tuple[str, int, int, str]] = []
+    accepted: list[tuple[str, int, int, str]] = []
     for status in command.reports:
-        row = _row_on(books, slot, status)
+        row = _row_on(store, slot, status)
         if row == NONE:
-            _unknown(books, slot, status, unknown, index)
-        elif not books.is_live(row):
+            _handle_unknown(store, slot, status, unknown, index)
+        elif not store.is_live(row):
             stale += 1
-            _contradiction(books, slot, status, unknown, index)
-        elif not is_news(books.attempts, row, status):
+            _handle_ended(store, slot, status, unknown, index)
+        elif not is_news(store.attempts, row, status):
             stale += 1
         else:
             applied += 1
-            taken.append((status.allocation, status.epoch, status.sequence, status.state))
-            _apply(books, row, status, index, command.time_ms, changes)
+            accepted.append((status.allocation, status.epoch, status.sequence, status.state))
+            _apply(store, row, status, index, command.time_ms, changes)
     return StatusResult(
         index=index,
         node=command.node,
         applied=applied,
         stale=stale,
         unknown=tuple(unknown),
-        taken=tuple(taken),
+        taken=tuple(accepted),
         changes=tuple(changes),
     )
 
@@ -80,74 +82,78 @@ def is_news(attempts: AttemptTable, row: int, status: AllocationStatus) -> bool:
     return status.sequence > attempts.sequence[row]
 
 
-def stop_unknown(books: Books, index: int, command: StopUnknown) -> StopsResult:
+def stop_unknown(store: StateStore, index: int, command: StopUnknown) -> StopsResult:
     """Write stop records for unknown workloads on a node.
 
     An attempt that is placed on that node and still wanted is skipped, because the agent receives it as an assignment.
     """
-    slot = books.nodes.slot_of.get(command.node)
+    slot = store.nodes.slot_of.get(command.node)
     if slot is None:
         return StopsResult(
             index=index, code="no-such-node", message=f"{command.node} is not registered", hint="register it first"
         )
     written: list[tuple[str, int]] = []
-    strangers: list[tuple[str, int]] = []
-    recorded = books.nodes.stops.of(slot)
+    new_records: list[tuple[str, int]] = []
+    recorded = store.nodes.stops.of(slot)
     for allocation, epoch in command.allocations:
-        row = books.find(allocation, epoch)
-        if books.is_live(row) and books.attempts.node[row] == slot:
-            if books.attempts.standing(row) is AllocationState.STOPPING:
+        row = store.find(allocation, epoch)
+        if store.is_live(row) and store.attempts.node[row] == slot:
+            if store.attempts.effective_state(row) is AllocationState.STOPPING:
                 written.append((allocation, epoch))
             continue
         if (allocation, epoch) not in recorded:
-            if len(recorded) + len(strangers) >= STOP_RECORDS_MAX:
+            if len(recorded) + len(new_records) >= STOP_RECORDS_MAX:
                 continue
-            strangers.append((allocation, epoch))
+            new_records.append((allocation, epoch))
         written.append((allocation, epoch))
-    if strangers:
-        books.nodes.stops.add(slot, strangers, index)
+    if new_records:
+        store.nodes.stops.add(slot, new_records, index)
     if written:
-        books.nodes.touch(slot, index)
+        store.nodes.touch(slot, index)
     return StopsResult(index=index, stops=tuple(written))
 
 
-def _row_on(books: Books, slot: int, status: AllocationStatus) -> int:
-    row = books.find(status.allocation, status.epoch)
-    return row if row != NONE and books.attempts.node[row] == slot else NONE
+def _row_on(store: StateStore, slot: int, status: AllocationStatus) -> int:
+    row = store.find(status.allocation, status.epoch)
+    return row if row != NONE and store.attempts.node[row] == slot else NONE
 
 
-def _unknown(books: Books, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int) -> None:
+def _handle_unknown(
+    store: StateStore, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
+) -> None:
     """Handle a report about an unknown attempt. If it runs, it needs a stop. If it exited, drop its stop record."""
     key = (status.allocation, status.epoch)
     if status.state == EXITED:
-        if books.nodes.stops.drop(slot, key):
-            books.nodes.touch(slot, index)
-    elif key not in books.nodes.stops.of(slot):
+        if store.nodes.stops.drop(slot, key):
+            store.nodes.touch(slot, index)
+    elif key not in store.nodes.stops.of(slot):
         unknown.append(key)
 
 
-def _contradiction(
-    books: Books, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
+def _handle_ended(
+    store: StateStore, slot: int, status: AllocationStatus, unknown: list[tuple[str, int]], index: int
 ) -> None:
     """Treat an ended attempt that is reported as running as unknown, unless the report is stale."""
-    row = books.find(status.allocation, status.epoch)
-    if status.state == EXITED or status.sequence > books.attempts.sequence[row]:
-        _unknown(books, slot, status, unknown, index)
+    row = store.find(status.allocation, status.epoch)
+    if status.state == EXITED or status.sequence > store.attempts.sequence[row]:
+        _handle_unknown(store, slot, status, unknown, index)
 
 
-def _apply(books: Books, row: int, status: AllocationStatus, index: int, time_ms: int, changes: list[Change]) -> None:
-    attempts = books.attempts
+def _apply(
+    store: StateStore, row: int, status: AllocationStatus, index: int, time_ms: int, changes: list[Change]
+) -> None:
+    attempts = store.attempts
     attempts.sequence[row] = status.sequence
     if status.pid > 0:
         attempts.pid[row] = status.pid
     if status.cgroup:
         attempts.cgroups[row] = status.cgroup[:CGROUP_MAX]
     if status.state == EXITED:
-        changes.append(books.end(row, _kept(status.exit), index=index, time_ms=time_ms))
+        changes.append(store.end(row, _bounded_exit(status.exit), index=index, time_ms=time_ms))
         return
-    books.note_started(row, time_ms)
+    store.note_started(row, time_ms)
 
 
-def _kept(end: Exit | None) -> Exit:
+def _bounded_exit(end: Exit | None) -> Exit:
     """Truncate the exit's free text. A missing exit counts as lost, never as success."""
-    return _UNTOLD if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])
+    return _UNREPORTED_EXIT if end is None else replace(end, reason=end.reason[:64], detail=end.detail[:DETAIL_MAX])

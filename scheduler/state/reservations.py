@@ -11,7 +11,7 @@ from scheduler.state.nodes import NodeTable
 from scheduler.state.paged import Objects, Section
 
 
-class Seat(Struct, frozen=True, array_like=True):
+class ReservedNode(Struct, frozen=True, array_like=True):
     """A node reserved for one allocation."""
 
     ordinal: int
@@ -27,10 +27,10 @@ class Reservation(Struct, frozen=True, array_like=True):
     version: int
     since_ms: int
     """Committed time, Unix milliseconds."""
-    seats: tuple[Seat, ...]
+    nodes_reserved: tuple[ReservedNode, ...]
 
 
-NOBODYS: Final = Reservation(0, 0, 0, ())
+NO_RESERVATION: Final = Reservation(0, 0, 0, ())
 
 
 class Reservations:
@@ -52,38 +52,42 @@ class Reservations:
 
     def end(self, job: JobRecord) -> None:
         """End the job's reservation, if it has one."""
-        if (kept := self._rows.get(0)) is not None and kept.job == job.number:
+        if (current := self._rows.get(0)) is not None and current.job == job.number:
             self._rows.discard(0)
 
-    def standing(self) -> tuple[JobRecord, Reservation] | None:
+    def active(self) -> tuple[JobRecord, Reservation] | None:
         """Return the job and its reservation, or None if there is no valid one."""
-        kept = self._rows.get(0)
-        job = None if kept is None else self._jobs.by_number.get(kept.job)
-        if kept is None or job is None or job.version != kept.version:
+        current = self._rows.get(0)
+        job = None if current is None else self._jobs.by_number.get(current.job)
+        if current is None or job is None or job.version != current.version:
             return None
-        for seat in kept.seats:
-            entry = self._nodes.entries[seat.slot]
-            if seat.ordinal not in job.waiting or not entry.takes_work or entry.generation != seat.generation:
+        for reserved in current.nodes_reserved:
+            entry = self._nodes.entries[reserved.slot]
+            if (
+                reserved.ordinal not in job.pending
+                or not entry.is_schedulable
+                or entry.generation != reserved.generation
+            ):
                 return None
-        return job, kept
+        return job, current
 
-    def kept_from(self, job: JobRecord, slot: int) -> tuple[JobRecord, list[int]] | None:
+    def withheld_from(self, job: JobRecord, slot: int) -> tuple[JobRecord, list[int]] | None:
         """Return the reserving job and the amounts on a node that `job` may not use, or None."""
-        kept = self._rows.get(0)
-        count = 0 if kept is None else sum(seat.slot == slot for seat in kept.seats)
-        found = self.standing() if count else None
+        current = self._rows.get(0)
+        count = 0 if current is None else sum(reserved.slot == slot for reserved in current.nodes_reserved)
+        found = self.active() if count else None
         if found is None or found[0] is job or found[0].spec.priority < job.spec.priority:
             return None
         return found[0], [count * amount for amount in self._nodes.vector(found[0].need)]
 
     def used_for(self, job: JobRecord, used: ByResource) -> ByResource:
         """Return `used` plus the reserved amounts that `job` may not use, by resource and node."""
-        found = self.standing()
+        found = self.active()
         if found is None or found[0] is job or found[0].spec.priority < job.spec.priority:
             return used
         used = np.array(used)
-        for seat in found[1].seats:
-            used[:, seat.slot] += self._nodes.vector(found[0].need)
+        for reserved in found[1].nodes_reserved:
+            used[:, reserved.slot] += self._nodes.vector(found[0].need)
         return used
 
     def sections(self) -> dict[str, Section]:

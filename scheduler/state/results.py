@@ -59,7 +59,7 @@ class JobResult(Result, frozen=True, gc=False, kw_only=True):
     repeated: bool = False
 
 
-class Refusal(Struct, frozen=True, gc=False):
+class RejectedPlacement(Struct, frozen=True, gc=False):
     """Why one placement of a plan was rejected."""
 
     allocation: str
@@ -73,7 +73,7 @@ class PlanResult(Result, frozen=True, gc=False, kw_only=True):
     """The result of Plan. `placed` holds (allocation, attempt, epoch)."""
 
     placed: tuple[tuple[str, int, int], ...] = ()
-    refused: tuple[Refusal, ...] = ()
+    refused: tuple[RejectedPlacement, ...] = ()
 
 
 class StatusResult(Result, frozen=True, gc=False, kw_only=True):

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from scheduler.commands import Run, StartRuns
 from scheduler.evaluations import due_ms
 from scheduler.lifecycle import BACKOFF_MAX_MS
-from scheduler.model import ONCE
-from scheduler.state.books import Books
+from scheduler.model import NO_CRON
+from scheduler.state.books import StateStore
 from scheduler.state.jobs import JobRecord
 from scheduler.state.results import Change, Result
 
@@ -23,55 +23,55 @@ def must_rewind(cursor_ms: int, now_ms: int) -> bool:
     return cursor_ms > now_ms + CLOCK_SKEW_MS
 
 
-def start_runs(books: Books, index: int, command: StartRuns) -> Result:
+def start_runs(store: StateStore, index: int, command: StartRuns) -> Result:
     """Apply StartRuns: start the periodic runs that are still due. A repeated command changes nothing.
 
     A run executes all allocations of the job like a batch job. Attempts of earlier runs no longer count.
     """
     changes: list[Change] = []
     for run in command.runs:
-        job = books.jobs.get(run.job)
+        job = store.jobs.get(run.job)
         if job is None or not _is_due(job, run):
             continue
-        job.standing = replace(job.standing, cursor_ms=run.due_ms)
-        if run.rewind or run.due_ms in job.standing.recent_runs_ms:
-            books.jobs.save(job)
-            changes.append(_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
+        job.status = replace(job.status, cursor_ms=run.due_ms)
+        if run.rewind or run.due_ms in job.status.recent_runs_ms:
+            store.jobs.save(job)
+            changes.append(_run_event(job, run, index, "schedule-rewound" if run.rewind else "run-left-out"))
         else:
-            changes.append(_start(books, job, run, index, command.time_ms))
+            changes.append(_start_run(store, job, run, index, command.time_ms))
     return Result(index=index, changes=tuple(changes))
 
 
 def _is_due(job: JobRecord, run: Run) -> bool:
-    waits = job.spec.cron != ONCE and not job.stopped and not job.quarantine
-    cursor_ms = job.standing.cursor_ms
+    is_scheduled = job.spec.cron != NO_CRON and not job.stopped and not job.quarantine
+    cursor_ms = job.status.cursor_ms
     moves = must_rewind(cursor_ms, run.due_ms) if run.rewind else run.due_ms > cursor_ms
-    return waits and job.version == run.version and moves
+    return is_scheduled and job.version == run.version and moves
 
 
-def _has_pending(books: Books, job: JobRecord, now_ms: int) -> bool:
+def _has_pending(store: StateStore, job: JobRecord, now_ms: int) -> bool:
     """Return whether allocations are pending, ignoring retries that a wrong clock put off into the far future."""
-    ordinals = chain(job.waiting.ready(), job.waiting.later())
+    ordinals = chain(job.pending.ready(), job.pending.in_backoff())
     limit_ms = now_ms + BACKOFF_MAX_MS + CLOCK_SKEW_MS
-    return any((due_ms(job, books.attempts, ordinal) or 0) <= limit_ms for ordinal in ordinals)
+    return any((due_ms(job, store.attempts, ordinal) or 0) <= limit_ms for ordinal in ordinals)
 
 
-def _start(books: Books, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
-    goes_on = job.live > len(books.attempts.abandoned(job.newest)) or _has_pending(books, job, now_ms)
-    leaves_out = goes_on and job.spec.cron.overlap == "Forbid"
-    job.standing = replace(
-        job.standing,
+def _start_run(store: StateStore, job: JobRecord, run: Run, index: int, now_ms: int) -> Change:
+    is_running = job.live > len(store.attempts.abandoned(job.newest)) or _has_pending(store, job, now_ms)
+    skips = is_running and job.spec.cron.overlap == "Forbid"
+    job.status = replace(
+        job.status,
         run_ms=run.due_ms,
-        recent_runs_ms=(*job.standing.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
-        run_index=job.standing.run_index if leaves_out else index,
+        recent_runs_ms=(*job.status.recent_runs_ms, run.due_ms)[-RECENT_RUNS_KEPT:],
+        run_index=job.status.run_index if skips else index,
     )
-    books.jobs.save(job)
-    if not leaves_out:
-        books.order_stops(job, 0, index)
+    store.jobs.save(job)
+    if not skips:
+        store.order_stops(job, 0, index)
         for ordinal in range(job.replicas):
-            books.reconsider(job, ordinal)
-    return _event(job, run, index, "run-left-out" if leaves_out else "run")
+            store.update_pending(job, ordinal)
+    return _run_event(job, run, index, "run-left-out" if skips else "run")
 
 
-def _event(job: JobRecord, run: Run, index: int, phase: str) -> Change:
+def _run_event(job: JobRecord, run: Run, index: int, phase: str) -> Change:
     return "roll", {"index": index, "job": job.id, "version": job.version, "phase": phase, "due_ms": run.due_ms}

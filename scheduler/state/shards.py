@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cluster.ring import Int64s, Ring, positions
-from cluster.shards import HISTORY_MAX, Assigned, moved_share, ring_of
+from cluster.shards import HISTORY_MAX, ShardAssignment, moved_share, ring_of
 from scheduler.commands import SetOwners
 from scheduler.state.paged import Section, Value
 from scheduler.state.results import OwnersResult
@@ -23,21 +23,21 @@ KEYS_KEPT: Final = 200_000
 PROBES: Final = tuple(f"probe-{number}" for number in range(32))
 """Sample keys whose owners are traced with every change, so that checkers can see which shards moved."""
 
-Flags = NDArray[np.bool_]
+Mask = NDArray[np.bool_]
 
 
 class ShardTable:
     """The history of owner sets, with caches for the current one."""
 
     def __init__(self) -> None:
-        self.history: tuple[Assigned, ...] = ()
+        self.history: tuple[ShardAssignment, ...] = ()
         """Oldest first, at most `HISTORY_MAX`. The last is current."""
         self.epoch = 0
         """The current epoch, or 0 before the first assignment."""
         self._owner_of: dict[str, str | None] = {}
         self._positions: Int64s = np.zeros(0, dtype=np.int64)
         self._numbers: tuple[int, Int64s] = (-1, self._positions)
-        self._own: dict[str, Flags] = {}
+        self._own: dict[str, Mask] = {}
 
     @property
     def owners(self) -> tuple[str, ...]:
@@ -49,7 +49,7 @@ class ShardTable:
         """The current hash ring."""
         return ring_of(self.owners)
 
-    def put(self, history: Sequence[Assigned]) -> None:
+    def put(self, history: Sequence[ShardAssignment]) -> None:
         """Replace the history."""
         self.history = tuple(history[-HISTORY_MAX:])
         self.epoch = self.history[-1].epoch if self.history else 0
@@ -72,7 +72,7 @@ class ShardTable:
             return ()
         return next((assigned.owners for assigned in self.history if assigned.epoch == epoch), None)
 
-    def owned_by(self, replica: str, names: Sequence[str]) -> Flags:
+    def owned_by(self, replica: str, names: Sequence[str]) -> Mask:
         """Return a mask of the replica's nodes. The same array is returned until ownership changes.
 
         `names` lists the nodes by slot and is append-only.
@@ -82,7 +82,7 @@ class ShardTable:
             known = len(self._positions)
             if known < len(names):
                 self._positions = np.concatenate([self._positions, positions(names[known:])])
-            numbers = self.ring.numbers_at(self._positions[: len(names)])
+            numbers = self.ring.owner_indexes_at(self._positions[: len(names)])
             self._numbers = (self.epoch, numbers)
             self._own.clear()
         if replica not in self._own:
@@ -107,7 +107,7 @@ class ShardTable:
 
     def sections(self) -> dict[str, Section]:
         """Return the replicated sections."""
-        return {"shards/history": Value(tuple[Assigned, ...], lambda: self.history, self.put)}
+        return {"shards/history": Value(tuple[ShardAssignment, ...], lambda: self.history, self.put)}
 
 
 def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResult:
@@ -124,7 +124,7 @@ def set_owners(shards: ShardTable, index: int, command: SetOwners) -> OwnersResu
             index=index, epoch=shards.epoch, code="bad-owners", message=f"{len(owners)} owners are not 1..{OWNERS_MAX}"
         )
     before = shards.owners
-    shards.put((*shards.history, Assigned(command.epoch, command.time_ms, owners)))
+    shards.put((*shards.history, ShardAssignment(command.epoch, command.time_ms, owners)))
     fields: dict[str, Any] = {
         "index": index, "epoch": command.epoch, "owners": list(owners), "by": command.decided_by,
         "moved_ppm": round(1_000_000 * moved_share(before, owners)), "why": command.why,

@@ -19,16 +19,16 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler.errors import SnapshotTooNew
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.paged import PAGE_BYTES_MAX, Page, unpacked
 from scheduler.state.rebuild import rebuild
 
 FORMAT: Final = 5
 """The version of the stream and the digest. Raise it whenever the bytes of a page change."""
 CHUNK_BYTES: Final = 256 << 10
-LATER: Final = ("nodes/removed", "moves/rows", "jobs/quarantined")
+OPTIONAL_SECTIONS: Final = ("nodes/removed", "moves/rows", "jobs/quarantined")
 """Sections that are omitted while empty, so that older versions, which reject them, can still read the snapshot."""
 _LENGTH_BYTES: Final = 4
 _FRAME_BYTES_MAX: Final = PAGE_BYTES_MAX
@@ -64,27 +64,29 @@ class FrozenState:
     Its methods may run in another thread while commands are applied.
     """
 
-    def __init__(self, index: int, term: int, books: Books) -> None:
+    def __init__(self, index: int, term: int, store: StateStore) -> None:
         self.index = index
         self.term = term
-        frozen = ((name, section.freeze()) for name, section in books.sections().items())
-        self._sections: Sections = tuple((name, pages) for name, pages in frozen if pages or name not in LATER)
-        self._sum: str | None = None
+        frozen = ((name, section.freeze()) for name, section in store.sections().items())
+        self._sections: Sections = tuple(
+            (name, pages) for name, pages in frozen if pages or name not in OPTIONAL_SECTIONS
+        )
+        self._hash: str | None = None
 
     def digest(self) -> str:
         """Return ``scheme:hash``, where the hash is 32 hex digits over all replicated data.
 
         The scheme identifies the format and the sections. Only digests with the same scheme are comparable.
         """
-        way = blake2b(f"{FORMAT}".encode(), digest_size=4)
+        scheme = blake2b(f"{FORMAT}".encode(), digest_size=4)
         for name, _ in self._sections:
-            way.update(f"/{name}".encode())
-        return f"{way.hexdigest()}:{self._summed()}"
+            scheme.update(f"/{name}".encode())
+        return f"{scheme.hexdigest()}:{self._content_hash()}"
 
-    def _summed(self) -> str:
-        if self._sum is None:
-            self._sum = _digest(self.index, self.term, self._sections)
-        return self._sum
+    def _content_hash(self) -> str:
+        if self._hash is None:
+            self._hash = _digest(self.index, self.term, self._sections)
+        return self._hash
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the stream in chunks of about `CHUNK_BYTES`."""
@@ -108,10 +110,10 @@ class FrozenState:
         for _, pages in self._sections:
             for page in pages:
                 yield encode([page.packed()])
-        yield encode(Tail(self._summed()))
+        yield encode(Tail(self._content_hash()))
 
 
-def thaw(index: int, term: int, chunks: Iterable[bytes]) -> Books:
+def restore_store(index: int, term: int, chunks: Iterable[bytes]) -> StateStore:
     """Restore a store from a snapshot stream.
 
     Args:
@@ -123,27 +125,27 @@ def thaw(index: int, term: int, chunks: Iterable[bytes]) -> Books:
         ValueError: The stream is corrupt or has another index or term.
         SnapshotTooNew: A newer version wrote it.
     """
-    frames = _cut(chunks)
+    frames = _split_frames(chunks)
     try:
         head = _head(_next(frames))
         if (head.index, head.term) != (index, term):
             raise ValueError(f"this is the state at {head.index} of term {head.term}, not {index} of {term}")
-        books = Books()
-        _load(books, head, frames)
+        store = StateStore()
+        _load(store, head, frames)
         tail = _tail_decoder.decode(_next(frames))
         if next(frames, None) is not None:
             raise ValueError("something follows the end of the state")
-        rebuild(books, index)
-    except UNREADABLE as error:
+        rebuild(store, index)
+    except DECODE_ERRORS as error:
         raise ValueError(f"invalid snapshot: {error}") from None
-    sections = books.sections()
+    sections = store.sections()
     found: Sections = tuple((name, sections[name].freeze()) for name, _ in head.sections)
     if _digest(index, term, found) != tail.digest:
         raise ValueError("the state does not have the digest that it was frozen with")
     if head.format < FORMAT:
         for section in sections.values():
-            section.encode_anew()  # replicas compare what they would write, not what they read
-    return books
+            section.reencode()  # replicas compare what they would write, not what they read
+    return store
 
 
 def _digest(index: int, term: int, sections: Sections) -> str:
@@ -165,8 +167,8 @@ def _head(frame: bytes) -> Head:
     return _head_decoder.decode(frame)
 
 
-def _load(books: Books, head: Head, frames: Iterator[bytes]) -> None:
-    sections = books.sections()
+def _load(store: StateStore, head: Head, frames: Iterator[bytes]) -> None:
+    sections = store.sections()
     for name, pages in head.sections:
         section = sections.get(name)
         if section is None:
@@ -186,7 +188,7 @@ def _next(frames: Iterator[bytes]) -> bytes:
     return frame
 
 
-def _cut(chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _split_frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Split a stream into frames."""
     pending = bytearray()
     for chunk in chunks:

@@ -10,11 +10,11 @@ from typing import Any, assert_never
 
 from msgspec.structs import replace
 
-from raft.messages import UNREADABLE
+from raft.messages import DECODE_ERRORS
 from scheduler import commands
 from scheduler.commands import Command
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.engine.world import Profile, World
+from scheduler.engine.world import Profile, ClusterView
 from scheduler.evaluations import next_attempt
 from scheduler.model import ResolvedJob
 from scheduler.session import Assignment, StopOrder
@@ -41,14 +41,14 @@ from scheduler.state import (
     submission,
     views,
 )
-from scheduler.state.books import Books
+from scheduler.state.books import StateStore
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
 from scheduler.state.results import Result
-from scheduler.state.snapshot import FrozenState, thaw
+from scheduler.state.snapshot import FrozenState, restore_store
 
 
-class State:
+class FSM:
     """The replicated state. `index` and `term` are those of the last applied entry.
 
     Args:
@@ -59,7 +59,7 @@ class State:
         self.profiles = profiles
         self.index = 0
         self.term = 0
-        self.books = Books()
+        self.store = StateStore()
         self._digest: tuple[int, str] | None = None
 
     def apply(self, index: int, term: int, data: bytes) -> Result:
@@ -78,8 +78,8 @@ class State:
         """
         self._check_order(index, term)
         try:
-            envelope = commands.opened(data)
-        except UNREADABLE as error:
+            envelope = commands.decode_envelope(data)
+        except DECODE_ERRORS as error:
             result = Result(
                 index=index,
                 code="bad-command",
@@ -87,7 +87,7 @@ class State:
                 hint="another program wrote to this log",
             )
         else:
-            self.books.rules = envelope.version
+            self.store.command_version = envelope.version
             result = self._apply(index, envelope.command)
         self.advance(index, term)
         return result
@@ -102,79 +102,79 @@ class State:
         assert term >= self.term, f"term {term} is older than {self.term}"
 
     def _apply(self, index: int, command: Command) -> Result:
-        books = self.books
+        store = self.store
         match command:
             case commands.Plan():
-                return planning.apply_plan(books, index, command)
+                return planning.apply_plan(store, index, command)
             case commands.ReportStatus():
-                return reporting.report(books, index, command)
+                return reporting.report(store, index, command)
             case commands.SubmitJob():
-                return submission.submit(books, index, command)
+                return submission.submit(store, index, command)
             case commands.StopJob():
-                return submission.stop(books, index, command)
+                return submission.stop(store, index, command)
             case commands.QuarantineJob():
-                return submission.quarantine(books, index, command)
+                return submission.quarantine(store, index, command)
             case commands.StopUnknown():
-                return reporting.stop_unknown(books, index, command)
+                return reporting.stop_unknown(store, index, command)
             case commands.RegisterNode():
-                return membership.register(books, index, command)
+                return membership.register(store, index, command)
             case commands.SetNodeState():
-                return membership.set_state(books, index, command)
+                return membership.set_state(store, index, command)
             case commands.RemoveNode():
-                return membership.remove(books, index, command)
+                return membership.remove(store, index, command)
             case commands.SetNodeLabels():
-                return marking.set_labels(books, index, command)
+                return marking.set_labels(store, index, command)
             case commands.SetNodeTaints():
-                return marking.set_taints(books, index, command)
+                return marking.set_taints(store, index, command)
             case commands.Evict():
-                return evicting.evict_all(books, index, command)
+                return evicting.evict_expired(store, index, command)
             case commands.Collect():
-                return collecting.collect(books, index, command)
+                return collecting.collect(store, index, command)
             case commands.NodesLost():
-                return losses.lose(books, index, command)
+                return losses.mark_lost(store, index, command)
             case commands.NodeSettled():
-                return losses.settle(books, index, command)
+                return losses.settle(store, index, command)
             case commands.RollOut():
-                return rolling.roll_out(books, index, command)
+                return rolling.roll_out(store, index, command)
             case commands.PromoteJob():
-                return rolling.promote(books, index, command)
+                return rolling.promote(store, index, command)
             case commands.SetNamespace():
-                books.jobs.eased += 1
-                return namespaces.set_namespace(books.namespaces, index, command)
+                store.jobs.unblock_events += 1
+                return namespaces.set_namespace(store.namespaces, index, command)
             case commands.SetPool():
-                return pools.set_pool(books.pools, books.nodes, index, command)
+                return pools.set_pool(store.pools, store.nodes, index, command)
             case commands.RemovePool():
-                return pools.remove_pool(books.pools, books.nodes, index, command)
+                return pools.remove_pool(store.pools, store.nodes, index, command)
             case commands.SetProfile():
-                return profiles.set_profile(books.profiles, index, command)
+                return profiles.set_profile(store.profiles, index, command)
             case commands.StartRuns():
-                return runs.start_runs(books, index, command)
+                return runs.start_runs(store, index, command)
             case commands.Reserve():
-                return reserving.reserve(books, index, command)
+                return reserving.reserve(store, index, command)
             case commands.Move():
-                return moving.move(books, index, command)
+                return moving.move(store, index, command)
             case commands.SetOwners():
-                return shards.set_owners(books.shards, index, command)
+                return shards.set_owners(store.shards, index, command)
             case commands.Once():
-                return clients.once(books.clients, index, command, lambda: self._asked(index, command))
+                return clients.apply_once(store.clients, index, command, lambda: self._apply_in_session(index, command))
             case commands.OpenSession():
-                return clients.open_session(books.clients, index, command)
+                return clients.open_session(store.clients, index, command)
             case commands.EndSessions():
-                return clients.end_sessions(books.clients, books.locks, index, command)
+                return clients.end_sessions(store.clients, store.locks, index, command)
         assert_never(command)
 
-    def _asked(self, index: int, once: commands.Once) -> Result:
+    def _apply_in_session(self, index: int, once: commands.Once) -> Result:
         """Apply a session's request. Lock commands need the session id, and all others are applied as usual."""
         match once.command:
             case commands.AcquireLock():
-                return locks.acquire(self.books.locks, index, once.session, once.command)
+                return locks.acquire(self.store.locks, index, once.session, once.command)
             case commands.ReleaseLock():
-                return locks.release(self.books.locks, index, once.session, once.command)
+                return locks.release(self.store.locks, index, once.session, once.command)
         return self._apply(index, once.command)
 
     def freeze(self) -> FrozenState:
         """Return an immutable snapshot in O(pages)."""
-        return FrozenState(self.index, self.term, self.books)
+        return FrozenState(self.index, self.term, self.store)
 
     def restore(self, index: int, term: int, chunks: Iterable[bytes]) -> None:
         """Replace the state with the snapshot taken at `index`. On an error, nothing changes.
@@ -183,7 +183,7 @@ class State:
             ValueError: `chunks` is not a complete snapshot with that index and term.
             SnapshotTooNew: A newer version wrote it.
         """
-        self.books = thaw(index, term, chunks)
+        self.store = restore_store(index, term, chunks)
         self.index, self.term = index, term
         self._digest = None
 
@@ -193,42 +193,42 @@ class State:
             self._digest = (self.index, self.freeze().digest())
         return self._digest[1]
 
-    def world(self, absent: Sequence[str] = (), owner: str = "") -> World:
+    def cluster_view(self, absent: Sequence[str] = (), owner: str = "") -> ClusterView:
         """Return the nodes as placement sees them. `absent` nodes have no session, and `owner`'s are preferred."""
-        return replace(views.world(self.books, absent, owner), profiles=self.profiles)
+        return replace(views.cluster_view(self.store, absent, owner), profiles=self.profiles)
 
     def nominations(self) -> dict[tuple[str, int], commands.Placement]:
         """Return the valid nominations as placements, by (allocation, attempt)."""
         found = {}
-        for job, each in preempting.holding(self.books) if len(self.books.nominations) else ():
+        for job, each in preempting.valid_nominations(self.store) if len(self.store.nominations) else ():
             allocation, attempt = job.allocation(each.ordinal), next_attempt(self, job, each.ordinal)
-            node = self.books.nodes.names[each.slot]
+            node = self.store.nodes.names[each.slot]
             found[allocation, attempt] = commands.Placement(allocation, attempt, job.version, node, each.generation)
         return found
 
     def excluded_nodes(self, job: JobRecord) -> list[int]:
         """Return the slots of the nodes that the job must not use now because it keeps failing there."""
-        return reserving.excluded_nodes(self.books, job)
+        return reserving.excluded_nodes(self.store, job)
 
     def suspect_nodes(self) -> list[str]:
         """Return the nodes on which jobs fail that work elsewhere."""
-        nodes = self.books.nodes
-        slots = [slot for slot, _ in self.books.failures.suspects.items()]
+        nodes = self.store.nodes
+        slots = [slot for slot, _ in self.store.failures.suspects.items()]
         return sorted(nodes.names[slot] for slot in slots if nodes.slot_of.get(nodes.names[slot]) == slot)
 
     def job_version(self, job: str) -> int:
         """Return the job's version, or 0 if it does not exist."""
-        record = self.books.jobs.get(job)
+        record = self.store.jobs.get(job)
         return 0 if record is None else record.version
 
     def job_state(self, job: str) -> str | None:
         """Return the job's `JobState` value, or None if it does not exist."""
-        record = self.books.jobs.get(job)
-        return None if record is None else views.state_of(self.books, record, views.counts(self.books, record))
+        record = self.store.jobs.get(job)
+        return None if record is None else views.state_of(self.store, record, views.counts(self.store, record))
 
     def registration(self, node: str) -> Registration | None:
         """Return the node's registration, if any."""
-        return self.books.nodes.entry(node)
+        return self.store.nodes.entry(node)
 
     def jobs(self, namespace: str = "") -> Iterator[dict[str, Any]]:
         """Yield summaries of all jobs, or of one namespace's, by name.
@@ -236,68 +236,68 @@ class State:
         Each job is read when it is yielded. Jobs removed in the meantime are skipped.
         """
         prefix = f"{namespace}/" if namespace else ""
-        for name in sorted(name for name in self.books.jobs.by_id if name.startswith(prefix)):
-            if (job := self.books.jobs.get(name)) is not None:
-                yield views.job_summary(self.books, job)
+        for name in sorted(name for name in self.store.jobs.by_id if name.startswith(prefix)):
+            if (job := self.store.jobs.get(name)) is not None:
+                yield views.job_summary(self.store, job)
 
     def job(self, job: str) -> dict[str, Any] | None:
         """Describe a job (``namespace/name``) with its allocations, or return None."""
-        record = self.books.jobs.get(job)
-        return None if record is None else views.job_detail(self.books, record)
+        record = self.store.jobs.get(job)
+        return None if record is None else views.job_detail(self.store, record)
 
     def job_head(self, job: str) -> dict[str, Any] | None:
         """Describe a job without its allocations, or return None."""
-        record = self.books.jobs.get(job)
-        return None if record is None else views.job_head(self.books, record)
+        record = self.store.jobs.get(job)
+        return None if record is None else views.job_head(self.store, record)
 
     def rollout(self, job: str, now_ms: int) -> dict[str, Any]:
         """Describe the rollout of an existing job at `now_ms` (Unix milliseconds)."""
-        return rolling.shown(self.books, self.books.jobs.by_id[job], now_ms)
+        return rolling.rollout_status(self.store, self.store.jobs.by_id[job], now_ms)
 
     def history(self, job: str) -> list[dict[str, Any]] | None:
         """Describe a job's revisions, newest first, or return None."""
-        record = self.books.jobs.get(job)
-        return None if record is None else rolling.history(self.books, record)
+        record = self.store.jobs.get(job)
+        return None if record is None else rolling.history(self.store, record)
 
     def revision(self, job: str, version: int | None) -> ResolvedJob | None:
         """Return the specification for a rollback to a retained version, by default the previous revision."""
-        record = self.books.jobs.get(job)
-        return None if record is None else rolling.again(self.books, record, version)
+        record = self.store.jobs.get(job)
+        return None if record is None else rolling.rollback_spec(self.store, record, version)
 
     def listing(self, job: str) -> listing.Listing:
         """Return the allocations of an existing job."""
-        return listing.Listing(self.books, self.books.jobs.by_id[job])
+        return listing.AllocationListing(self.store, self.store.jobs.by_id[job])
 
     def allocation(self, allocation: str) -> dict[str, Any] | None:
         """Describe an allocation (``namespace/name.index``) by its newest attempt, or return None."""
-        return listing.allocation(self.books, allocation)
+        return listing.allocation(self.store, allocation)
 
     def nodes(self) -> Iterator[dict[str, Any]]:
         """Yield summaries of all nodes by id. Each node is read when it is yielded."""
-        for name in sorted(self.books.nodes.slot_of):
-            if (slot := self.books.nodes.slot_of.get(name)) is not None:
-                yield views.node(self.books, slot)
+        for name in sorted(self.store.nodes.slot_of):
+            if (slot := self.store.nodes.slot_of.get(name)) is not None:
+                yield views.node(self.store, slot)
 
     def node(self, node: str) -> dict[str, Any] | None:
         """Describe a node with its allocations, or return None."""
-        slot = self.books.nodes.slot_of.get(node)
-        return None if slot is None else views.node_detail(self.books, slot)
+        slot = self.store.nodes.slot_of.get(node)
+        return None if slot is None else views.node_detail(self.store, slot)
 
     def desired_for(self, node: str) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
         """Return the node's assignments and stop orders. Both are empty for an unknown node."""
-        slot = self.books.nodes.slot_of.get(node)
-        return ((), ()) if slot is None else views.desired(self.books, slot)
+        slot = self.store.nodes.slot_of.get(node)
+        return ((), ()) if slot is None else views.desired(self.store, slot)
 
-    def unsure_on(self, node: str) -> tuple[tuple[str, int], ...]:
+    def unknown_attempts_on(self, node: str) -> tuple[tuple[str, int], ...]:
         """Return (allocation, epoch) for the attempts that a returned node has not reported yet."""
-        slot = self.books.nodes.slot_of.get(node)
-        return () if slot is None else losses.unsure(self.books, slot)
+        slot = self.store.nodes.slot_of.get(node)
+        return () if slot is None else losses.unknown_attempts(self.store, slot)
 
     def stop_grace_s(self, node: str) -> int | None:
         """Return the longest stop grace period of the node's fenced workloads, or None if it has none."""
-        slot = self.books.nodes.slot_of.get(node)
-        return None if slot is None else losses.stop_grace_s(self.books, slot)
+        slot = self.store.nodes.slot_of.get(node)
+        return None if slot is None else losses.stop_grace_s(self.store, slot)
 
     def changed_nodes(self, since_index: int) -> list[str]:
         """Return the nodes whose assignments or registration changed after `since_index`, in O(result)."""
-        return self.books.nodes.changed_since(since_index)
+        return self.store.nodes.changed_since(since_index)

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from scheduler.state.paged import Objects
 
-Key = tuple[str, int]
+StopKey = tuple[str, int]
 """(allocation, epoch)."""
 
 
@@ -15,18 +15,18 @@ class StopRecords:
         self.pages: Objects[tuple[tuple[str, int, int], ...]] = Objects(tuple[tuple[str, int, int], ...])
         """By slot: (allocation, epoch, index)."""
 
-    def of(self, slot: int) -> dict[Key, int]:
+    def of(self, slot: int) -> dict[StopKey, int]:
         """Return a node's records as key -> log index, oldest first."""
         return {(allocation, epoch): index for allocation, epoch, index in self.pages.get(slot, ())}
 
-    def add(self, slot: int, keys: Iterable[Key], index: int) -> None:
+    def add(self, slot: int, keys: Iterable[StopKey], index: int) -> None:
         """Add records at `index`. Existing records keep their index."""
         records = self.of(slot)
         for key in keys:
             records.setdefault(key, index)
         self._put(slot, records)
 
-    def drop(self, slot: int, key: Key) -> bool:
+    def drop(self, slot: int, key: StopKey) -> bool:
         """Remove a record, and return whether it existed."""
         records = self.of(slot)
         if records.pop(key, None) is None:
@@ -38,7 +38,7 @@ class StopRecords:
         """Remove all records of a node."""
         self.pages.discard(slot)
 
-    def _put(self, slot: int, records: dict[Key, int]) -> None:
+    def _put(self, slot: int, records: dict[StopKey, int]) -> None:
         if records:
             self.pages[slot] = tuple((*key, index) for key, index in records.items())
         else:

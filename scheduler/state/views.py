@@ -9,21 +9,21 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
-from scheduler.dimensions import amounts_of, shown, vector
-from scheduler.engine.ports import shown as shown_port
+from scheduler.dimensions import amounts_of, capacity_fields, vector
+from scheduler.engine.ports import format_port as shown_port
 from scheduler.engine.resources import Amounts
-from scheduler.engine.shares import UNIT, share, whole
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.shares import UNIT, dominant_share, total_capacity
+from scheduler.engine.world import PlacementRequest, ClusterView
 from scheduler.lifecycle import JobState, job_state
-from scheduler.model import DEFAULT_POOL, NO_RULES, ONCE, POOL_LABEL, AllocationState
-from scheduler.quotas import spelled_all
+from scheduler.model import DEFAULT_POOL, NO_RULES, NO_CRON, POOL_LABEL, AllocationState
+from scheduler.quotas import format_amounts
 from scheduler.session import Assignment, StopOrder
 from scheduler.state.allocations import IS_LIVE, NONE, STATE_CODE, STATES
-from scheduler.state.books import Books
-from scheduler.state.drains import displaced, waits_for
+from scheduler.state.books import StateStore
+from scheduler.state.drains import displaced, drain_blockers
 from scheduler.state.jobs import JobRecord
-from scheduler.state.listing import Listing, attempts_shown
-from scheduler.taints import spelled
+from scheduler.state.listing import AllocationListing, describe_attempts
+from scheduler.taints import format_taint
 
 _STATE_NAMES: Final = tuple(state.value for state in STATES)
 FEW: Final = 4
@@ -32,36 +32,36 @@ NAMED_MAX: Final = 100
 """The most node names listed for a pool."""
 
 
-def world(books: Books, absent: Sequence[str], owner: str = "") -> World:
+def cluster_view(store: StateStore, absent: Sequence[str], owner: str = "") -> ClusterView:
     """Return all nodes as dense arrays. With `owner`, also mark that replica's shard."""
-    nodes, columns, room = books.nodes, books.nodes.table.columns, books.nodes.room
+    nodes, columns, capacities = store.nodes, store.nodes.table.columns, store.nodes.capacities
     count = len(nodes)
-    return World(
+    return ClusterView(
         names=nodes.names,
-        capacity=tuple(column.dense(count) for column in nodes.sizes),
-        used=tuple(column.dense(count) for column in nodes.taken),
-        resources=room.resources,
-        generations=room.generations,
+        capacity=tuple(column.dense(count) for column in nodes.allocatable),
+        used=tuple(column.dense(count) for column in nodes.allocated),
+        resources=capacities.resources,
+        generations=capacities.generations,
         ready=columns["ready"].dense(count).astype(bool),
         present=nodes.present(absent),
-        room=room,
+        capacities=capacities,
         ports=nodes.port_holders,
         gpus=nodes.gpus.free(count),
-        labels=nodes.marks.labels,
-        taints=nodes.marks.taints,
+        labels=nodes.label_index.labels,
+        taints=nodes.label_index.taints,
         topology=nodes.topology(),
-        crowd=books.jobs.crowd if books.jobs.ruled else None,
-        largest=tuple(column.dense(count) for column in nodes.has),
-        own=books.shards.owned_by(owner, nodes.names) if owner else None,
-        chosen=books.profiles.chosen,
-        usual=books.jobs.usual.kinds(),
+        workloads=store.jobs.workloads if store.jobs.with_workload_rules else None,
+        largest=tuple(column.dense(count) for column in nodes.physical),
+        local=store.shards.owned_by(owner, nodes.names) if owner else None,
+        profile_names=store.profiles.selected,
+        gpu_demand=store.jobs.gpu_demand.sizes(),
         removed=count - len(nodes.slot_of),
     )
 
 
-def counts(books: Books, job: JobRecord) -> dict[str, int]:
+def counts(store: StateStore, job: JobRecord) -> dict[str, int]:
     """Count a job's allocations by state. `replicas` is the desired number."""
-    rows, states = job.newest[: job.replicas], books.attempts.table.columns["state"]
+    rows, states = job.newest[: job.replicas], store.attempts.table.columns["state"]
     if len(rows) <= FEW:
         by_code = [0] * len(STATES)
         for row in rows.tolist():
@@ -72,73 +72,75 @@ def counts(books: Books, job: JobRecord) -> dict[str, int]:
         codes = states.gather(rows) if len(rows) else np.zeros(0, dtype=np.int64)
         by_code = np.bincount(codes, minlength=len(STATES)).tolist()
     found = dict(zip(_STATE_NAMES, by_code, strict=True))
-    return {"replicas": job.replicas, "waiting": len(job.waiting), "backing_off": job.waiting.backing_off(), **found}
+    return {"replicas": job.replicas, "waiting": len(job.pending), "backing_off": job.pending.backing_off(), **found}
 
 
-def state_of(books: Books, job: JobRecord, tally: Mapping[str, int]) -> str:
+def state_of(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> str:
     """Return the job's `JobState` value. `state_counts` is the result of `counts`."""
     if job.quarantine:
         return JobState.QUARANTINED.value
-    complete, broken = _settled(books, job)
-    if job.gang_failed and not tally[AllocationState.STOPPING]:
+    complete, broken = _count_finished(store, job)
+    if job.gang_failed and not state_counts[AllocationState.STOPPING]:
         broken = job.replicas - complete
     return job_state(
         stopped=job.stopped,
         replicas=job.replicas,
-        live=to_end(books, job),
-        running=tally[AllocationState.RUNNING],
-        waiting=tally["waiting"],
+        live=count_unfinished(store, job),
+        running=state_counts[AllocationState.RUNNING],
+        waiting=state_counts["waiting"],
         complete=complete,
         broken=broken,
-        unknown=tally[AllocationState.UNKNOWN],
-        exit_streak=_exit_streak(books, job, tally),
+        unknown=state_counts[AllocationState.UNKNOWN],
+        exit_streak=_exit_streak(store, job, state_counts),
         batch=job.spec.workload.kind == "batch",
-        timed=job.spec.cron != ONCE,
+        periodic=job.spec.cron != NO_CRON,
     ).value
 
 
-def _exit_streak(books: Books, job: JobRecord, tally: Mapping[str, int]) -> int:
+def _exit_streak(store: StateStore, job: JobRecord, state_counts: Mapping[str, int]) -> int:
     """Return the most consecutive exits of any allocation that exited by itself and is waiting to restart."""
-    if not tally["waiting"] or not (tally[AllocationState.FAILED] or tally[AllocationState.COMPLETE]):
+    if not state_counts["waiting"] or not (
+        state_counts[AllocationState.FAILED] or state_counts[AllocationState.COMPLETE]
+    ):
         return 0
-    attempts = books.attempts
-    rows = job.newest[np.fromiter(chain(job.waiting.ready(), job.waiting.later()), dtype=np.int64)]
+    attempts = store.attempts
+    rows = job.newest[np.fromiter(chain(job.pending.ready(), job.pending.in_backoff()), dtype=np.int64)]
     rows = rows[rows != NONE]
     if not len(rows):
         return 0
     exited = np.isin(attempts.states(rows), [STATE_CODE[AllocationState.FAILED], STATE_CODE[AllocationState.COMPLETE]])
-    current = (row for row in rows[exited].tolist() if job.is_present(attempts.version[row], attempts.epoch[row]))
+    current = (row for row in rows[exited].tolist() if job.is_current(attempts.version[row], attempts.epoch[row]))
     return max((attempts.streak[row] for row in current), default=0)
 
 
-def _failures(books: Books, job: JobRecord) -> int:
+def _failures(store: StateStore, job: JobRecord) -> int:
     """Count the failed attempts that count towards `backoffLimit`, over all allocations."""
-    rows, failures = job.newest[: job.replicas], books.attempts.failures
+    rows, failures = job.newest[: job.replicas], store.attempts.failures
     if len(rows) <= FEW:
         return sum(failures[row] for row in rows.tolist() if row != NONE)
     rows = rows[rows != NONE]
     return int(failures.gather(rows).sum()) if len(rows) else 0
 
 
-def to_end(books: Books, job: JobRecord) -> int:
+def count_unfinished(store: StateStore, job: JobRecord) -> int:
     """Count the attempts that still have to end, without those abandoned on a lost node."""
-    if not job.live or (job.replicas and not job.stopped and job.spec.cron == ONCE):
+    if not job.live or (job.replicas and not job.stopped and job.spec.cron == NO_CRON):
         return job.live
-    return job.live - len(books.attempts.abandoned(job.newest))
+    return job.live - len(store.attempts.abandoned(job.newest))
 
 
-def _settled(books: Books, job: JobRecord) -> tuple[int, int]:
+def _count_finished(store: StateStore, job: JobRecord) -> tuple[int, int]:
     """Return (complete, failed) for the allocations that have ended and will not be retried."""
-    states = books.attempts.table.columns["state"]
+    states = store.attempts.table.columns["state"]
     if job.replicas <= FEW:
         newest = enumerate(job.newest[: job.replicas].tolist())
-        ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.waiting]
+        ended = [states[row] for ordinal, row in newest if row != NONE and ordinal not in job.pending]
         ended = [code for code in ended if not IS_LIVE[code]]
         complete = ended.count(STATE_CODE[AllocationState.COMPLETE])
         return complete, len(ended) - complete
     settled = job.newest[: job.replicas] != NONE
-    settled[list(job.waiting.ready())] = False
-    settled[list(job.waiting.later())] = False
+    settled[list(job.pending.ready())] = False
+    settled[list(job.pending.in_backoff())] = False
     rows = job.newest[: job.replicas][settled]
     if not len(rows):
         return 0, 0
@@ -148,36 +150,36 @@ def _settled(books: Books, job: JobRecord) -> tuple[int, int]:
     return complete, len(rows) - complete - live
 
 
-def job_summary(books: Books, job: JobRecord) -> dict[str, Any]:
+def job_summary(store: StateStore, job: JobRecord) -> dict[str, Any]:
     """Summarize a job for lists."""
-    tally = counts(books, job)
+    state_counts = counts(store, job)
     return {
         "job": job.id,
         "version": job.version,
         "kind": job.spec.workload.kind,
-        "state": state_of(books, job, tally),
+        "state": state_of(store, job, state_counts),
         "replicas": job.replicas,
         "priority": job.spec.priority,
         "pool": job.spec.pool,
-        "counts": tally,
-        "failures": _failures(books, job),
+        "counts": state_counts,
+        "failures": _failures(store, job),
         "index": job.submitted_index,
         **({"quarantine": job.quarantine} if job.quarantine else {}),
     }
 
 
-def job_detail(books: Books, job: JobRecord) -> dict[str, Any]:
+def job_detail(store: StateStore, job: JobRecord) -> dict[str, Any]:
     """Describe a job with its allocations, including surplus ones that are still live."""
-    return {**job_head(books, job), "allocations": Listing(books, job).all()}
+    return {**job_head(store, job), "allocations": AllocationListing(store, job).all()}
 
 
-def job_head(books: Books, job: JobRecord) -> dict[str, Any]:
+def job_head(store: StateStore, job: JobRecord) -> dict[str, Any]:
     """Describe a job in full, without its allocations."""
     workload = job.spec.workload
     return {
-        **job_summary(books, job),
+        **job_summary(store, job),
         "command": list(workload.command),
-        "requests": shown(job.need) | ({"gpu_thousandths": gpu} if (gpu := job.spec.gpu_thousandths) else {}),
+        "requests": capacity_fields(job.need) | ({"gpu_thousandths": gpu} if (gpu := job.spec.gpu_thousandths) else {}),
         "limits": limits(job),
         "nodeSelector": dict(job.spec.node_selector),
         "tolerations": [msgspec.to_builtins(toleration) for toleration in job.spec.tolerations],
@@ -190,29 +192,29 @@ def job_head(books: Books, job: JobRecord) -> dict[str, Any]:
         "backoffLimit": job.spec.backoff_limit,
         **({"activeDeadlineSeconds": workload.active_deadline_s} if workload.active_deadline_s else {}),
         **({"schedulerName": job.spec.profile} if job.spec.profile else {}),
-        **_timetable(job),
-        **_budget(books, job),
+        **_schedule(job),
+        **_budget(store, job),
     }
 
 
-def _budget(books: Books, job: JobRecord) -> dict[str, Any]:
+def _budget(store: StateStore, job: JobRecord) -> dict[str, Any]:
     """Describe the job's disruption budget, if it has one."""
     if not job.spec.available_min:
         return {}
-    now = books.budgets.standing(job)
-    return {"disruptionBudget": {"available": now.available, "needed": now.needed, "allowed": now.spare}}
+    now = store.budgets.status(job)
+    return {"disruptionBudget": {"available": now.available, "needed": now.needed, "allowed": now.allowed}}
 
 
-def _timetable(job: JobRecord) -> dict[str, Any]:
+def _schedule(job: JobRecord) -> dict[str, Any]:
     """Describe a periodic job's schedule. `last_run_ms` is the last due time, even if skipped, or 0."""
     cron = job.spec.cron
-    if cron == ONCE:
+    if cron == NO_CRON:
         return {}
     return {
         "schedule": cron.schedule,
         "timeZone": cron.zone,
         "concurrencyPolicy": cron.overlap,
-        "last_run_ms": job.standing.run_ms,
+        "last_run_ms": job.status.run_ms,
     }
 
 
@@ -227,7 +229,9 @@ def _rules(job: JobRecord) -> dict[str, Any]:
             "nodeTerms": msgspec.to_builtins(rules.node_terms),
             "nodePreferences": msgspec.to_builtins(rules.node_preferences),
             **dict(
-                zip(("near", "apart", "ratherNear", "ratherApart"), msgspec.to_builtins(rules.neighbours), strict=True)
+                zip(
+                    ("near", "apart", "ratherNear", "ratherApart"), msgspec.to_builtins(rules.pod_affinity), strict=True
+                )
             ),
             "topologySpreadConstraints": msgspec.to_builtins(rules.spread),
         },
@@ -240,25 +244,25 @@ def limits(job: JobRecord) -> dict[str, int]:
     return {"cpu_millicores": bounds.cpu_millicores, "memory_bytes": bounds.memory_bytes, "pids": bounds.pids}
 
 
-def node(books: Books, slot: int) -> dict[str, Any]:
+def node(store: StateStore, slot: int) -> dict[str, Any]:
     """Summarize a node, without its allocations."""
-    entry = books.nodes.entries[slot]
+    entry = store.nodes.entries[slot]
     return {
         "id": entry.node,
-        "state": entry.shown_state,
-        **({"waits_for": waits_for(books, slot)} if slot in books.nodes.draining else {}),
+        "state": entry.display_state,
+        **({"waits_for": drain_blockers(store, slot)} if slot in store.nodes.draining else {}),
         "settled": entry.settled,
-        "owner": books.shards.owner(entry.node),
+        "owner": store.shards.owner(entry.node),
         "labels": entry.all_labels(),
-        "taints": [spelled(taint) for taint in entry.all_taints()],
+        "taints": [format_taint(taint) for taint in entry.all_taints()],
         "isolation": {"level": entry.isolation, "why": entry.isolation_why},
         "pool": entry.pool,
-        "capacity": shown(entry.capacity),
-        "offered": shown(books.nodes.offered(entry)),
-        "allocated": shown(books.nodes.used(slot)),
-        "overbooked": books.nodes.overbooked(slot),
-        **gpus(books, slot),
-        "allocations": len(books.nodes.rows[slot]),
+        "capacity": capacity_fields(entry.capacity),
+        "offered": capacity_fields(store.nodes.offered(entry)),
+        "allocated": capacity_fields(store.nodes.used(slot)),
+        "overbooked": store.nodes.overallocated(slot),
+        **gpus(store, slot),
+        "allocations": len(store.nodes.rows[slot]),
         "incarnation": entry.incarnation,
         "boot_id": entry.boot_id,
         "generation": entry.generation,
@@ -266,110 +270,112 @@ def node(books: Books, slot: int) -> dict[str, Any]:
     }
 
 
-def namespaces(books: Books) -> list[dict[str, Any]]:
+def namespaces(store: StateStore) -> list[dict[str, Any]]:
     """Describe the namespaces that have jobs, a quota or a weight, by name."""
-    names = {job.namespace: None for job in books.jobs} | {row.namespace: None for row in books.namespaces.named}
-    return namespaces_named(books, sorted(names))
+    names = {job.namespace: None for job in store.jobs} | {row.namespace: None for row in store.namespaces.named}
+    return namespaces_named(store, sorted(names))
 
 
-def namespaces_named(books: Books, names: Sequence[str]) -> list[dict[str, Any]]:
+def namespaces_named(store: StateStore, names: Sequence[str]) -> list[dict[str, Any]]:
     """Describe the quotas, usage and dominant share of these namespaces."""
-    nodes, present = books.nodes, world(books, ())
-    everything = whole(present.resources, present.capacity, nodes.gpus.whole(len(nodes)))
-    return [_namespace(books, name, everything) for name in names]
+    nodes, view = store.nodes, cluster_view(store, ())
+    total = total_capacity(view.resources, view.capacity, nodes.gpus.total(len(nodes)))
+    return [_namespace(store, name, total) for name in names]
 
 
-def _namespace(books: Books, name: str, everything: Amounts) -> dict[str, Any]:
-    row, taken = books.namespaces.get(name), books.namespaces.usage.of(name)
+def _namespace(store: StateStore, name: str, total: Amounts) -> dict[str, Any]:
+    row, taken = store.namespaces.get(name), store.namespaces.usage.of(name)
     return {
         "namespace": name,
         "weight": row.weight,
-        "quota": spelled_all(row.quota),
-        "used": spelled_all(taken),
-        "share_percent": round(100 * share(taken, everything, 1) / UNIT, 1),
+        "quota": format_amounts(row.quota),
+        "used": format_amounts(taken),
+        "share_percent": round(100 * dominant_share(taken, total, 1) / UNIT, 1),
     }
 
 
-def pools(books: Books) -> list[dict[str, Any]]:
+def pools(store: StateStore) -> list[dict[str, Any]]:
     """Describe all pools, by name."""
-    return [pool(books, name) for name in pool_names(books)]
+    return [pool(store, name) for name in pool_names(store)]
 
 
-def pool_names(books: Books) -> list[str]:
+def pool_names(store: StateStore) -> list[str]:
     """Return the default pool and all pools that have nodes or settings."""
-    with_nodes = [value for key, value in books.nodes.marks.labels if key == POOL_LABEL]
-    return sorted(dict.fromkeys((DEFAULT_POOL, *with_nodes, *(row.pool for row in books.pools.named))))
+    with_nodes = [value for key, value in store.nodes.label_index.labels if key == POOL_LABEL]
+    return sorted(dict.fromkeys((DEFAULT_POOL, *with_nodes, *(row.pool for row in store.pools.named))))
 
 
-def pool(books: Books, name: str) -> dict[str, Any]:
+def pool(store: StateStore, name: str) -> dict[str, Any]:
     """Describe a pool's overcommit factors, capacity and usage."""
-    nodes = books.nodes
-    slots = np.array(sorted(nodes.pooled(name)), dtype=np.int64)
-    offered, taken = (np.array([column.gather(slots) for column in each]) for each in (nodes.sizes, nodes.taken))
+    nodes = store.nodes
+    slots = np.array(sorted(nodes.slots_in_pool(name)), dtype=np.int64)
+    offered, taken = (
+        np.array([column.gather(slots) for column in each]) for each in (nodes.allocatable, nodes.allocated)
+    )
     return {
         "pool": name,
-        "overcommit": books.pools.overcommit(name).shown(),
+        "overcommit": store.pools.overcommit(name).formatted(),
         "nodes": len(slots),
-        "offered": shown(amounts_of(offered.sum(axis=1).tolist(), nodes.room.resources)),
-        "allocated": shown(amounts_of(taken.sum(axis=1).tolist(), nodes.room.resources)),
+        "offered": capacity_fields(amounts_of(offered.sum(axis=1).tolist(), nodes.capacities.resources)),
+        "allocated": capacity_fields(amounts_of(taken.sum(axis=1).tolist(), nodes.capacities.resources)),
         "overbooked": [nodes.names[slot] for slot in slots[(taken > offered).any(axis=0)][:NAMED_MAX]],
     }
 
 
-def gpus(books: Books, slot: int) -> dict[str, Any]:
+def gpus(store: StateStore, slot: int) -> dict[str, Any]:
     """Describe a node's GPU model and free shares, if it has GPUs."""
-    held = books.nodes.entries[slot].gpus
+    held = store.nodes.entries[slot].gpus
     if not held.count:
         return {}
-    free = books.nodes.gpus.free_of(slot)[: held.count]
+    free = store.nodes.gpus.free_of(slot)[: held.count]
     return {"gpus": {"model": held.model, "free_thousandths": [max(0, left) for left in free]}}
 
 
-def node_detail(books: Books, slot: int) -> dict[str, Any]:
+def node_detail(store: StateStore, slot: int) -> dict[str, Any]:
     """Describe a node with its live attempts, ports and stop orders."""
-    attempts = books.attempts
-    placed = sorted(books.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
+    attempts = store.attempts
+    placed = sorted(store.nodes.rows[slot], key=lambda row: (attempts.job[row], attempts.ordinal[row]))
     return {
-        **node(books, slot),
-        **({"displaced": displaced(books, slot)} if slot in books.nodes.draining else {}),
-        "allocations": [_attempt(books, row) for row in placed],
-        "ports": [shown_port(port) for port, holders in sorted(books.nodes.port_holders.items()) if slot in holders],
+        **node(store, slot),
+        **({"displaced": displaced(store, slot)} if slot in store.nodes.draining else {}),
+        "allocations": [_attempt(store, row) for row in placed],
+        "ports": [shown_port(port) for port, holders in sorted(store.nodes.port_holders.items()) if slot in holders],
         "stops": [
-            {"id": stop.allocation, "epoch": stop.epoch, "index": stop.index} for stop in desired(books, slot)[1]
+            {"id": stop.allocation, "epoch": stop.epoch, "index": stop.index} for stop in desired(store, slot)[1]
         ],
     }
 
 
-def _attempt(books: Books, row: int) -> dict[str, Any]:
-    job = books.job_of(row)
-    (shown,) = attempts_shown(books.attempts, books.nodes.names, (job.namespace, job.name), np.array([row]))
+def _attempt(store: StateStore, row: int) -> dict[str, Any]:
+    job = store.job_of(row)
+    (shown,) = describe_attempts(store.attempts, store.nodes.names, (job.namespace, job.name), np.array([row]))
     return shown
 
 
-def desired(books: Books, slot: int) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
+def desired(store: StateStore, slot: int) -> tuple[tuple[Assignment, ...], tuple[StopOrder, ...]]:
     """Return the node's assignments, and its stop orders whose exits are not reported yet."""
-    duties = [duty(books, row) for row in sorted(books.nodes.rows[slot])]
-    assignments = tuple(each for each in duties if isinstance(each, Assignment))
-    stops = tuple(each for each in duties if isinstance(each, StopOrder))
-    return assignments, (*stops, *recorded_stops(books, slot))
+    instructions = [instruction_for(store, row) for row in sorted(store.nodes.rows[slot])]
+    assignments = tuple(each for each in instructions if isinstance(each, Assignment))
+    stops = tuple(each for each in instructions if isinstance(each, StopOrder))
+    return assignments, (*stops, *recorded_stops(store, slot))
 
 
-def duty(books: Books, row: int) -> Assignment | StopOrder:
+def instruction_for(store: StateStore, row: int) -> Assignment | StopOrder:
     """Return the assignment or stop order for a live attempt."""
-    attempts, job = books.attempts, books.job_of(row)
+    attempts, job = store.attempts, store.job_of(row)
     name, epoch = job.allocation(attempts.ordinal[row]), attempts.epoch[row]
     stop_index = attempts.stop_index[row]
-    if stop_index and attempts.standing(row) is AllocationState.STOPPING:
+    if stop_index and attempts.effective_state(row) is AllocationState.STOPPING:
         return StopOrder(name, epoch, stop_index)
     gpus = attempts.gpus.get(row)
-    workload = books.jobs.spec_of(job, attempts.version[row]).workload
+    workload = store.jobs.spec_of(job, attempts.version[row]).workload
     devices = () if gpus is None else gpus.devices
     return Assignment(name, epoch, attempts.attempt[row], workload, devices, attempts.need(row))
 
 
-def recorded_stops(books: Books, slot: int) -> tuple[StopOrder, ...]:
+def recorded_stops(store: StateStore, slot: int) -> tuple[StopOrder, ...]:
     """Return the stop orders for workloads that the state does not know."""
-    return tuple(StopOrder(name, epoch, at) for (name, epoch), at in books.nodes.stops.of(slot).items())
+    return tuple(StopOrder(name, epoch, at) for (name, epoch), at in store.nodes.stops.of(slot).items())
 
 
 def request_for(job: JobRecord, resources: Sequence[str], ordinal: int = 0) -> PlacementRequest:
@@ -383,7 +389,7 @@ def request_for(job: JobRecord, resources: Sequence[str], ordinal: int = 0) -> P
         spec.node_selector,
         spec.tolerations,
         spec.rules,
-        job.newcomer,
+        job.incoming,
         spec.gpu_thousandths,
         spec.extended,
         spec.pool,

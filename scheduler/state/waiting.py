@@ -11,7 +11,7 @@ _STALE_MAX: Final = 64
 _HOLES_MIN: Final = 1_024
 
 
-class Waiting(Struct, eq=False, gc=False):
+class PendingAllocations(Struct, eq=False, gc=False):
     """The ordinals of one job that need a placement: ready ones and those in back-off.
 
     `promote` uses the caller's clock, so replicas may disagree on which are ready, but not on which are pending.
@@ -76,7 +76,7 @@ class Waiting(Struct, eq=False, gc=False):
         """Iterate over the ready ordinals, oldest first."""
         return iter(self._ready)
 
-    def later(self) -> Iterator[int]:
+    def in_backoff(self) -> Iterator[int]:
         """Iterate over the ordinals in back-off, oldest first."""
         return iter(self._due)
 

@@ -14,11 +14,11 @@ from skerry.client import Client
 from skerry.errors import UsageError
 
 if TYPE_CHECKING:
-    from cluster.config import Loaded
-    from scheduler.restoring import Owner, Revived
+    from cluster.config import LoadedConfig
+    from scheduler.restoring import DirectoryOwner, RestoreResult
 
 
-def directory_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def data_dir_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that identify a replica's data directory."""
     command = click.option("--id", "id_", help="The replica's ID, such as n1.  [replica.id]")(command)
     command = click.option(
@@ -39,18 +39,18 @@ def backup(target: Target, out: Path) -> int:
 
     if out.exists():
         raise UsageError(f"{out} exists", hint="choose another file; backups are never overwritten")
-    aside = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
+    temporary = out.with_name(f"{out.name}.{os.getpid()}.part")  # unique, in case the command runs twice at once
     try:
-        call(target, lambda client: _fetch(client, aside))
-        snapshot, _ = inspect(aside)
-        os.rename(aside, out)
+        call(target, lambda client: _download_backup(client, temporary))
+        snapshot, _ = inspect(temporary)
+        os.rename(temporary, out)
     except OSError as error:
         raise UsageError(f"{out} cannot be written: {error.strerror}", hint="pass another --out") from None
     finally:
-        aside.unlink(missing_ok=True)
-    found = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
+        temporary.unlink(missing_ok=True)
+    summary = {"file": str(out), "index": snapshot.index, "bytes": snapshot.size_bytes}
     if target.output == "json":
-        print_json(found)
+        print_json(summary)
     else:
         print(f"{out}: state up to index {snapshot.index}, {snapshot.size_bytes} bytes")
     return 0
@@ -58,7 +58,7 @@ def backup(target: Target, out: Path) -> int:
 
 @click.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@directory_options
+@data_dir_options
 def restore(
     file: Path, config: Path | None, settings: tuple[str, ...], id_: str | None, directory: Path | None, output: str
 ) -> int:
@@ -66,13 +66,13 @@ def restore(
 
     Then start the replica and let others join it. The old replicas are rejected; agents and their workloads are kept.
     """
-    from cluster.dice import SystemDice
+    from cluster.dice import SystemRng
     from scheduler.restoring import restore as restore_
 
     loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    revived = restore_(file, Path(loaded.config.replica.data_dir), owner, SystemDice(), _wall_us())
-    return _told(owner, revived, output)
+    revived = restore_(file, Path(loaded.config.replica.data_dir), owner, SystemRng(), _wall_us())
+    return _print_restored(owner, revived, output)
 
 
 @click.command()
@@ -83,7 +83,7 @@ def restore(
     metavar="INDEX",
     help="Keep the log up to and including this index, and discard later entries.  [default: the whole log]",
 )
-@directory_options
+@data_dir_options
 def recover(
     config: Path | None,
     settings: tuple[str, ...],
@@ -101,13 +101,13 @@ def recover(
 
     If a log entry crashes every replica, pass the index before it as --until-index.
     """
-    from cluster.dice import SystemDice
+    from cluster.dice import SystemRng
     from scheduler.restoring import recover as recover_
-    from scheduler.restoring import survivor
+    from scheduler.restoring import open_survivor
 
     loaded = load_settings(config, settings, {"replica.id": id_, "replica.data_dir": directory})
     owner = _owner(loaded)
-    store, ancestry = survivor(Path(loaded.config.replica.data_dir), owner, SystemDice(), until_index)
+    store, ancestry = open_survivor(Path(loaded.config.replica.data_dir), owner, SystemRng(), until_index)
     try:
         if not accept_data_loss:
             others = ", ".join(each for each in sorted(ancestry.configuration.voters) if each != owner.node) or "others"
@@ -119,33 +119,33 @@ def recover(
                 hint="restore a majority if you can; otherwise pick the survivor with the highest term, "
                 "then index, and repeat with --accept-data-loss",
             )
-        return _told(owner, recover_(store, ancestry, owner, _wall_us()), output)
+        return _print_restored(owner, recover_(store, ancestry, owner, _wall_us()), output)
     finally:
         store.close()
 
 
-async def _fetch(client: Client, aside: Path) -> None:
+async def _download_backup(client: Client, temporary: Path) -> None:
     # job specs may contain secrets
-    private = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    private = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with os.fdopen(private, "wb") as file:
-        async for piece in client.backup():
-            file.write(piece)
+        async for chunk in client.backup():
+            file.write(chunk)
         file.flush()
         os.fsync(file.fileno())
 
 
-def _owner(loaded: Loaded) -> Owner:
-    from scheduler.restoring import Owner
+def _owner(loaded: LoadedConfig) -> DirectoryOwner:
+    from scheduler.restoring import DirectoryOwner
 
     loaded.require("replica.id", "replica.data_dir")
-    return Owner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
+    return DirectoryOwner(loaded.config.replica.id, loaded.config.cluster.name, loaded.config.raft.segment_bytes)
 
 
 def _wall_us() -> int:
     return time.time_ns() // 1000
 
 
-def _told(owner: Owner, revived: Revived, output: str) -> int:
+def _print_restored(owner: DirectoryOwner, revived: RestoreResult, output: str) -> int:
     if output == "json":
         print_json(
             {

@@ -18,17 +18,17 @@ import msgspec
 from skerry.cli.common import (
     DEV_DIRECTORY,
     directory_option,
-    empty_folder,
+    prepare_trace_dir,
     output_option,
     print_findings,
     print_json,
     print_table,
     progress,
-    token_of_environment,
+    token_from_environment,
     verbose_option,
 )
-from skerry.cli.daemons import die_with, die_with_option, take_descriptors
-from skerry.dev.detached import facts_of, start_detached, stop_detached
+from skerry.cli.daemons import die_with, die_with_option, raise_open_file_limit
+from skerry.dev.detached import read_cluster_info, start_detached, stop_detached
 from skerry.errors import FAILED, OK, UNKNOWN, NoProcessControl, UsageError
 
 PROCESS_FAULTS = ("kill", "pause")
@@ -65,9 +65,9 @@ def chaos() -> None:
 @output_option
 def list_scenarios(output: str) -> int:
     """List the built-in scenarios."""
-    from chaos.scenario.library import scenarios
+    from chaos.scenario.library import builtin_scenarios
 
-    rows = scenarios()
+    rows = builtin_scenarios()
     if output == "json":
         print_json({"scenarios": [{"name": s.name, "lesson": s.lesson} for s in rows]})
     else:
@@ -133,10 +133,10 @@ def run_scenario(
         results = [_run_remote(plan, address, token, chaos_api, each, out) for each in seeds]
     else:
         home = (directory or Path(DEV_DIRECTORY)).absolute()
-        facts = facts_of(home)
-        if facts is None and directory is not None:
+        info = read_cluster_info(home)
+        if info is None and directory is not None:
             raise UsageError(f"no cluster runs in {home}", hint="start one with `skerry dev --detach`, or omit --dir")
-        results = _run_here(plan, facts, seeds) if facts else _run_alone(plan, seeds, out)
+        results = _run_on_dev_cluster(plan, info, seeds) if info else _run_on_temporary_cluster(plan, seeds, out)
     if output == "json":
         print_json(msgspec.to_builtins(results[0]) if runs == 1 else _summary(results))
     else:
@@ -173,11 +173,11 @@ def _print_summary(summary: dict[str, Any]) -> None:
     print_table(("metric", "min", "median", "max"), rows)
 
 
-def _run_here(plan: Any, facts: dict[str, Any], seeds: list[int]) -> list[Any]:
+def _run_on_dev_cluster(plan: Any, info: dict[str, Any], seeds: list[int]) -> list[Any]:
     from chaos.scenario.live import run_scenario as run
     from skerry.dev.target import DevCluster
 
-    return [healed_for_sure(run(plan, DevCluster(facts), seed=seed, say=progress)) for seed in seeds]
+    return [run_with_cleanup(run(plan, DevCluster(info), seed=seed, say=progress)) for seed in seeds]
 
 
 def _run_simulated(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
@@ -185,10 +185,12 @@ def _run_simulated(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
     from chaos.sim.scenarios import run_scenario as run
 
     home = (out or Path(tempfile.mkdtemp(prefix="skerry-sim-"))).absolute()
-    folders = [home] if len(seeds) == 1 else [home / f"seed-{seed}" for seed in seeds]
-    for folder in folders:
-        empty_folder(folder)
-    return [run(plan, seed=seed, out=folder, say=progress) for seed, folder in zip(seeds, folders, strict=True)]
+    trace_dirs = [home] if len(seeds) == 1 else [home / f"seed-{seed}" for seed in seeds]
+    for trace_dir in trace_dirs:
+        prepare_trace_dir(trace_dir)
+    return [
+        run(plan, seed=seed, out=trace_dir, say=progress) for seed, trace_dir in zip(seeds, trace_dirs, strict=True)
+    ]
 
 
 def _run_remote(
@@ -197,20 +199,20 @@ def _run_remote(
     """Run the scenario against a remote cluster and download the trace into `out`."""
     from chaos.scenario.live import run_scenario as run
 
-    if out_of_reach := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
+    if process_faults := sorted({step.fault for step in plan.at if step.fault in PROCESS_FAULTS}):
         raise NoProcessControl(
-            f"{plan.name} needs {', '.join(out_of_reach)}, but the processes of a remote cluster cannot be controlled",
+            f"{plan.name} needs {', '.join(process_faults)}, but the processes of a remote cluster cannot be controlled",
             hint="run it on a `skerry dev` cluster: omit --address (SKERRY_ADDRESS)",
         )
-    folder = (out or Path(f"trace-{plan.name}-{time.strftime('%Y%m%dT%H%M%S')}")).absolute()
+    trace_dir = (out or Path(f"trace-{plan.name}-{time.strftime('%Y%m%dT%H%M%S')}")).absolute()
 
-    async def conversation() -> Any:
-        return await run(plan, await _remote_cluster(address, token, chaos_api, folder), seed=seed, say=progress)
+    async def run_remote() -> Any:
+        return await run(plan, await _remote_cluster(address, token, chaos_api, trace_dir), seed=seed, say=progress)
 
-    return healed_for_sure(conversation())
+    return run_with_cleanup(run_remote())
 
 
-def healed_for_sure(run: Coroutine[Any, Any, Any]) -> Any:
+def run_with_cleanup(run: Coroutine[Any, Any, Any]) -> Any:
     """Run a scenario. The first SIGINT or SIGTERM cancels it; later ones are ignored so that it can heal its faults."""
 
     async def guarded() -> Any:
@@ -237,10 +239,10 @@ def healed_for_sure(run: Coroutine[Any, Any, Any]) -> Any:
         raise KeyboardInterrupt from None
 
 
-async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, folder: Path) -> Any:
+async def _remote_cluster(address: str, token: str | None, chaos_api: str | None, trace_dir: Path) -> Any:
     from skerry.dev.target import RemoteCluster, find_apis
 
-    secret = token if token is not None else token_of_environment()
+    secret = token if token is not None else token_from_environment()
     if secret is None:
         raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
     if chaos_api is None:
@@ -250,26 +252,26 @@ async def _remote_cluster(address: str, token: str | None, chaos_api: str | None
         )
     apis = await find_apis([part.strip() for part in address.split(",") if part.strip()], secret)
     proxy_token = os.environ.get("TOXIPROXY_AUTH_TOKEN") or secret  # ignored by a proxy that needs no token
-    return RemoteCluster(apis, token=secret, chaos_api=chaos_api, chaos_token=proxy_token, trace=folder)
+    return RemoteCluster(apis, token=secret, chaos_api=chaos_api, chaos_token=proxy_token, trace=trace_dir)
 
 
-def _run_alone(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
+def _run_on_temporary_cluster(plan: Any, seeds: list[int], out: Path | None) -> list[Any]:
     """Start a temporary cluster, run the scenario once per seed, and stop the cluster."""
     home = (out or Path(tempfile.mkdtemp(prefix="skerry-chaos-")) / "cluster").absolute()
     progress(f"no cluster runs here; starting one in {home}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the cluster on SIGTERM too
     arguments = ["--replicas", str(plan.cluster.replicas), "--agents", str(plan.cluster.agents)]
-    facts = start_detached(home, arguments, progress)
+    info = start_detached(home, arguments, progress)
     try:
-        return _run_here(plan, facts, seeds)
+        return _run_on_dev_cluster(plan, info, seeds)
     finally:
         stop_detached(home)
 
 
 def _print_result(result: Any, verbose: bool) -> None:
     print(f"{result.scenario}: {result.verdict}")
-    for why in result.reasons:
-        print(f"  {why}")
+    for reason in result.reasons:
+        print(f"  {reason}")
     print_findings(result.invariants, "  ", verbose=verbose)
     for name, value in result.metrics.items():
         if value is not None:
@@ -290,19 +292,19 @@ def heal(address: str | None, token: str | None, chaos_api: str | None, director
     from skerry.dev.target import DevCluster
 
     if chaos_api is not None:
-        secret = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token or token_of_environment()
+        secret = os.environ.get("TOXIPROXY_AUTH_TOKEN") or token or token_from_environment()
         healed = asyncio.run(heal_links(chaos_api, secret))
     else:
         home = (directory or Path(DEV_DIRECTORY)).absolute()
-        facts = facts_of(home)
-        if facts is None:
+        info = read_cluster_info(home)
+        if info is None:
             raise UsageError(f"no cluster runs in {home}", hint="pass --dir, or --chaos-api for a remote cluster")
-        healed = asyncio.run(heal_everything(DevCluster(facts)))
+        healed = asyncio.run(heal_everything(DevCluster(info)))
     if output == "json":
         print_json({"ok": True, "healed": healed})
     else:
-        once = dict.fromkeys(each.partition(":")[0] for each in healed)  # a link may have had several toxics
-        print(f"healed: {', '.join(once) or 'nothing was broken'}")
+        names = dict.fromkeys(each.partition(":")[0] for each in healed)  # a link may have had several toxics
+        print(f"healed: {', '.join(names) or 'nothing was broken'}")
     return OK
 
 
@@ -342,5 +344,5 @@ def proxy(
         token = token_file.read(TOKEN_LENGTH_MAX).strip()
     die_with(parent_pid)
     configure()
-    take_descriptors()
+    raise_open_file_limit()
     return main_proxy(ProxyConfig(listen=listen, proxies=proxies, trace=trace_directory, seed=seed, token=token))

@@ -17,7 +17,7 @@ import click
 from msgspec import Struct
 
 from skerry.client import Client
-from skerry.dev.detached import facts_of
+from skerry.dev.detached import read_cluster_info
 from skerry.errors import UsageError
 
 DEV_DIRECTORY = "skerry-dev"
@@ -26,7 +26,7 @@ POLL_S = 0.2
 REFS_SHOWN = 6
 """How many event references to print for a violation."""
 WIDTH = 120
-_STEERING = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
+_CONTROL_CHARACTERS = re.compile(r"(\x1b\[[0-9;]*m|\t)|[\x00-\x1f\x7f-\x9f]")
 T = TypeVar("T")
 
 
@@ -102,24 +102,24 @@ def find_target(
         UsageError: No address or no token was found.
     """
     home = directory or Path(DEV_DIRECTORY)
-    ready = facts_of(home)
-    if address is None and ready is None:
+    dev_info = read_cluster_info(home)
+    if address is None and dev_info is None:
         raise UsageError(
             "no cluster found",
             hint="start one with `skerry dev`, or pass --dir (SKERRY_DIR) or --address (SKERRY_ADDRESS); "
             f"none runs in {home}",
         )
-    addresses = tuple(part.strip() for part in address.split(",")) if address else tuple(ready["apis"].values())  # type: ignore[index]
+    addresses = tuple(part.strip() for part in address.split(",")) if address else tuple(dev_info["apis"].values())  # type: ignore[index]
     if token is None:
-        token = token_of_environment()
+        token = token_from_environment()
     if token is None:
-        if ready is None:
+        if dev_info is None:
             raise UsageError("no API token was given", hint="pass --token, or set SKERRY_TOKEN or SKERRY_TOKEN_FILE")
-        token = Path(ready["token_file"]).read_text(encoding="utf-8").strip()
-    return Target(addresses, token, output, timeout_s, home if ready else None)
+        token = Path(dev_info["token_file"]).read_text(encoding="utf-8").strip()
+    return Target(addresses, token, output, timeout_s, home if dev_info else None)
 
 
-def token_of_environment() -> str | None:
+def token_from_environment() -> str | None:
     """Read the token from the file named by SKERRY_TOKEN_FILE; None if the variable is not set.
 
     Raises:
@@ -136,14 +136,14 @@ def token_of_environment() -> str | None:
         ) from None
 
 
-def call(target: Target, ask: Callable[[Client], Awaitable[T]]) -> T:
+def call(target: Target, action: Callable[[Client], Awaitable[T]]) -> T:
     """Open a client, run `action` with it and return the result."""
 
-    async def conversation() -> T:
+    async def run_action() -> T:
         async with target.client() as client:
-            return await ask(client)
+            return await action(client)
 
-    return asyncio.run(conversation())
+    return asyncio.run(run_action())
 
 
 def print_json(value: dict[str, Any]) -> None:
@@ -177,24 +177,28 @@ def print_findings(findings: Sequence[Any], indent: str = "", *, verbose: bool =
                 print(f"{indent}     {finding.detail}")
             if finding.refs and verbose:
                 print(f"{indent}     events: {', '.join(finding.refs[:REFS_SHOWN])}")
-    if verbose and (idle := ", ".join(finding.name for finding in findings if finding.ok is None)):
+    if verbose and (unchecked := ", ".join(finding.name for finding in findings if finding.ok is None)):
         print(
             textwrap.fill(
-                f"n/a  {idle}", WIDTH, initial_indent=indent, subsequent_indent=indent + " " * 5, break_on_hyphens=False
+                f"n/a  {unchecked}",
+                WIDTH,
+                initial_indent=indent,
+                subsequent_indent=indent + " " * 5,
+                break_on_hyphens=False,
             )
         )
 
 
 def _cell(value: Any) -> str:
-    return "-" if value is None or value == "" else shown(str(value))
+    return "-" if value is None or value == "" else escape_controls(str(value))
 
 
-def shown(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape terminal control characters in untrusted text, keeping colours and tabs.
 
     A workload could otherwise write to the reader's clipboard or forge another workload's lines.
     """
-    return _STEERING.sub(lambda found: found[0] if found[1] else ascii(found[0])[1:-1], text)
+    return _CONTROL_CHARACTERS.sub(lambda found: found[0] if found[1] else ascii(found[0])[1:-1], text)
 
 
 def progress(text: str) -> None:
@@ -202,7 +206,7 @@ def progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def exit_words(exit_: dict[str, Any] | None) -> str:
+def format_exit(exit_: dict[str, Any] | None) -> str:
     """Format an exit status, such as ``code 3``, ``signal 9 (oom)`` or ``unknown (lost)``."""
     if not exit_:
         return "-"
@@ -215,7 +219,7 @@ def exit_words(exit_: dict[str, Any] | None) -> str:
     return what if reason in ("exited", "signaled") else f"{what} ({reason})"
 
 
-def amount(resources: dict[str, Any]) -> str:
+def format_resources(resources: dict[str, Any]) -> str:
     """Format resources, such as ``500m CPU, 256 MiB, 10 GiB disk, 2 example.com/fpga``."""
     parts = [f"{resources.get('cpu_millicores', 0)}m CPU", f"{resources.get('memory_bytes', 0) / (1 << 20):.0f} MiB"]
     if storage := resources.get("storage_bytes"):
@@ -223,7 +227,7 @@ def amount(resources: dict[str, Any]) -> str:
     return ", ".join(parts + [f"{number} {name}" for name, number in resources.items() if "/" in name])
 
 
-def empty_folder(path: Path) -> Path:
+def prepare_trace_dir(path: Path) -> Path:
     """Create an output directory for a trace, refusing to mix it with an existing trace.
 
     Raises:
@@ -231,12 +235,12 @@ def empty_folder(path: Path) -> Path:
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
-        holds = next(path.glob("*.jsonl"), None)
+        existing = next(path.glob("*.jsonl"), None)
         writable = os.access(path, os.W_OK)
     except OSError as error:
         raise UsageError(f"cannot write to {path}: {error.strerror or error}", hint="pass another --out") from None
     if not writable:
         raise UsageError(f"cannot write to {path}: permission denied", hint="pass another --out")
-    if holds is not None:
+    if existing is not None:
         raise UsageError(f"{path} already contains a trace", hint="pass another --out, or remove it first")
     return path

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from cluster.config import Loaded
+from cluster.config import LoadedConfig
 from skerry.cli.settings import load_settings, settings_options
 from skerry.errors import UsageError
 
@@ -44,20 +44,20 @@ def break_option(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def log_as_set(loaded: Loaded) -> None:
+def configure_logging(loaded: LoadedConfig) -> None:
     """Configure logging from the settings."""
     from cluster.log import configure
 
     configure(level=loaded.config.log.level, form=loaded.config.log.format)
 
 
-def take_descriptors() -> None:
+def raise_open_file_limit() -> None:
     """Raise the open-file limit to its maximum, so that a flood of connections cannot exhaust the usual 1024."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def put_in_force(breaks: tuple[str, ...], role: str) -> None:
+def apply_mutations(breaks: tuple[str, ...], role: str) -> None:
     """Apply mutations to this process. Call this before the affected modules are imported.
 
     Raises:
@@ -65,16 +65,16 @@ def put_in_force(breaks: tuple[str, ...], role: str) -> None:
     """
     if not breaks:
         return
-    from chaos.breaks import break_process
+    from chaos.breaks import mutate_process
     from chaos.errors import BreakUnknown
 
     try:
-        break_process(breaks, role)
+        mutate_process(breaks, role)
     except BreakUnknown as error:
         raise UsageError(error.message, hint=error.hint or "") from None
 
 
-def known_breaks(breaks: tuple[str, ...]) -> dict[str, list[str]]:
+def mutations_by_role(breaks: tuple[str, ...]) -> dict[str, list[str]]:
     """Group mutation names by the role of the process that they apply to.
 
     Raises:
@@ -82,11 +82,11 @@ def known_breaks(breaks: tuple[str, ...]) -> dict[str, list[str]]:
     """
     roles: dict[str, list[str]] = {}
     if breaks:
-        from chaos.breaks import LIVE_ROLES, find_breaks
+        from chaos.breaks import LIVE_ROLES, find_mutations
         from chaos.errors import BreakUnknown
 
         try:
-            for each in find_breaks(breaks):
+            for each in find_mutations(breaks):
                 if each.role not in LIVE_ROLES:
                     raise BreakUnknown(
                         f"the mutation {each.name} needs a simulated node", hint="see `skerry sim --break`"
@@ -127,9 +127,9 @@ def replica(
         "replica.join": join_,
     }
     loaded = load_settings(config, settings, named)
-    log_as_set(loaded)
-    take_descriptors()
-    put_in_force(breaks, "replica")
+    configure_logging(loaded)
+    raise_open_file_limit()
+    apply_mutations(breaks, "replica")
     if loaded.config.replica.join:
         import asyncio
 
@@ -161,8 +161,8 @@ def agent(
     """Run one node agent until SIGTERM or Ctrl-C. By default, workloads keep running after it exits."""
     die_with(parent_pid)
     loaded = load_settings(config, settings, {"agent.id": id_, "agent.pool": pool, "agent.data_dir": directory})
-    log_as_set(loaded)
-    put_in_force(breaks, "agent")
+    configure_logging(loaded)
+    apply_mutations(breaks, "agent")
     from agents.agent import main_agent
 
     return main_agent(loaded)

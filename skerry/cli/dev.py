@@ -10,9 +10,9 @@ from typing import Any
 import click
 
 from skerry.cli.common import DEV_DIRECTORY, output_option, print_json, progress
-from skerry.cli.daemons import break_option, known_breaks
+from skerry.cli.daemons import break_option, mutations_by_role
 from skerry.dev.detached import start_detached, stop_detached
-from skerry.dev.layout import Plan, load_or_make_plan
+from skerry.dev.layout import ClusterLayout, load_or_make_plan
 from skerry.errors import UsageError
 
 
@@ -70,7 +70,7 @@ def dev(
     if replicas is not None and replicas % 2 == 0:
         raise UsageError(f"{replicas} replicas tolerate no more failures than {replicas - 1}", hint="use an odd number")
     if breaks:
-        known_breaks(breaks)
+        mutations_by_role(breaks)
     extra = _settings(settings)
     home = directory.absolute()
     plan = _plan(home, replicas, agents, agent_cpu, agent_memory)
@@ -98,7 +98,7 @@ def _settings(settings: tuple[str, ...]) -> dict[str, str]:
     return extra
 
 
-def _check_names(extra: dict[str, str], plan: Plan) -> None:
+def _check_names(extra: dict[str, str], plan: ClusterLayout) -> None:
     processes = [*(member.id for member in plan.replicas), *plan.agents]
     for key in extra:
         name, colon, _ = key.partition(":")
@@ -106,7 +106,9 @@ def _check_names(extra: dict[str, str], plan: Plan) -> None:
             raise UsageError(f"--set {key}: there is no {name}", hint=f"name one of {', '.join(processes)}")
 
 
-def _plan(directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None) -> Plan:
+def _plan(
+    directory: Path, replicas: int | None, agents: int | None, cpu: str | None, memory: str | None
+) -> ClusterLayout:
     """Load the directory's cluster layout, or create one."""
     from cluster.quantities import UnitError
     from scheduler.units import parse_cpu_millicores, parse_memory_bytes
@@ -119,27 +121,27 @@ def _plan(directory: Path, replicas: int | None, agents: int | None, cpu: str | 
     return load_or_make_plan(directory, replicas, agents, cpu_millicores, memory_bytes)
 
 
-def _run(directory: Path, plan: Plan, extra: dict[str, str], breaks: tuple[str, ...], output: str) -> int:
+def _run(directory: Path, plan: ClusterLayout, extra: dict[str, str], breaks: tuple[str, ...], output: str) -> int:
     import uvloop
 
     from skerry.dev.supervisor import Supervisor
 
-    supervisor = Supervisor(directory, plan, extra, progress, known_breaks(breaks))
-    uvloop.run(supervisor.run(lambda facts: _announce(facts, output)))
+    supervisor = Supervisor(directory, plan, extra, progress, mutations_by_role(breaks))
+    uvloop.run(supervisor.run(lambda info: _announce(info, output)))
     return 0
 
 
-def _announce(facts: dict[str, Any], output: str) -> None:
+def _announce(info: dict[str, Any], output: str) -> None:
     if output == "json":
-        print_json(facts)
+        print_json(info)
         sys.stdout.flush()
         return
-    print(f"ready: {len(facts['apis'])} replicas, cluster {facts['cluster']} in {facts['dir']}")
-    for name, url in facts["apis"].items():
+    print(f"ready: {len(info['apis'])} replicas, cluster {info['cluster']} in {info['dir']}")
+    for name, url in info["apis"].items():
         print(f"  {name}  {url}")
-    print(f"  chaos proxy  {facts['chaos_api']}  (bearer token in {facts['token_file']})")
-    if Path(facts["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
-        print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(facts['dir'])}")
+    print(f"  chaos proxy  {info['chaos_api']}  (bearer token in {info['token_file']})")
+    if Path(info["dir"]).resolve() != Path(DEV_DIRECTORY).resolve():
+        print(f"for other commands to find it: export SKERRY_DIR={shlex.quote(info['dir'])}")
     print("try: skerry status    skerry run examples/service.toml --wait    skerry chaos run minority-leader")
     sys.stdout.flush()
 

@@ -12,7 +12,7 @@ import msgspec
 
 from scheduler.lifecycle import JobState
 from skerry.cli.common import Target, call, print_json, print_table, target_options
-from skerry.cli.run import last_exit, read_job_file, rollout_words, submit_and_wait
+from skerry.cli.run import last_exit, read_job_file, format_rollout, submit_and_wait
 from skerry.client import Client, new_request_id
 from skerry.limits import kernel_limits
 
@@ -28,13 +28,13 @@ def job() -> None:
 @target_options
 def list_jobs(target: Target, namespace: str, state: str | None) -> int:
     """List jobs."""
-    answer = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
+    response = call(target, lambda client: client.jobs(namespace=namespace, state=state or ""))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         columns = ("job", "kind", "version", "replicas", "state", "failures")
-        print_table(columns, [[row.get(c) for c in columns] for row in answer["jobs"]])
-        for row in answer["jobs"]:
+        print_table(columns, [[row.get(c) for c in columns] for row in response["jobs"]])
+        for row in response["jobs"]:
             if "quarantine" in row:
                 print(f"{row['job']} is quarantined: {row['quarantine']}")
     return 0
@@ -49,43 +49,43 @@ def show_job(target: Target, name: str, limits: bool) -> int:
 
     With --limits, exits 1 if a process's cgroup limits differ from the job's.
     """
-    answer = call(target, lambda client: client.job(name))
-    wrong = _add_kernel_limits(answer) if limits else []
+    response = call(target, lambda client: client.job(name))
+    mismatched = _add_kernel_limits(response) if limits else []
     if target.output == "json":
-        print_json(answer)
-        return int(bool(wrong))
-    print(f"job {answer['job']}: {answer['state']}")
-    if answer["rollout"] and answer["rollout"]["phase"] != "done":
-        print(rollout_words(answer))
-    if "schedule" in answer:
-        print(_timetable_words(answer))
-    if budget := answer.get("disruptionBudget"):
+        print_json(response)
+        return int(bool(mismatched))
+    print(f"job {response['job']}: {response['state']}")
+    if response["rollout"] and response["rollout"]["phase"] != "done":
+        print(format_rollout(response))
+    if "schedule" in response:
+        print(_format_schedule(response))
+    if budget := response.get("disruptionBudget"):
         print(f"disruption budget: {budget['available']} available, {budget['needed']} required")
-    if answer.get("reason"):
-        print(answer["reason"])
+    if response.get("reason"):
+        print(response["reason"])
     print()
     print_table(
         ("allocation", "attempt", "node", "epoch", "state", "pid", "last exit"),
         [
             [a["id"], a["attempt"], a["node"], a["epoch"], a["state"], a.get("pid") or None, last_exit(a)]
-            for a in answer["allocations"]
+            for a in response["allocations"]
         ],
     )
     if limits:
-        _print_limits(answer)
-    return int(bool(wrong))
+        _print_limits(response)
+    return int(bool(mismatched))
 
 
-def _timetable_words(answer: dict[str, Any]) -> str:
+def _format_schedule(response: dict[str, Any]) -> str:
     """Describe the schedule of a periodic job."""
-    runs = [f"runs at {answer['schedule']} ({answer['timeZone']})"]
-    for when, time_ms in (("last due", answer["last_run_ms"]), ("next", answer.get("next_run_ms"))):
+    runs = [f"runs at {response['schedule']} ({response['timeZone']})"]
+    for when, time_ms in (("last due", response["last_run_ms"]), ("next", response.get("next_run_ms"))):
         if time_ms:
-            runs.append(f"{when} {_moment(time_ms)}")
+            runs.append(f"{when} {_format_time(time_ms)}")
     return ", ".join(runs)
 
 
-def _moment(time_ms: int) -> str:
+def _format_time(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")
 
 
@@ -97,41 +97,41 @@ def plan_job(target: Target, file: Path) -> int:
 
     Exits 1 if the job would be rejected, and 3 if some allocations would stay pending.
     """
-    answer = call(target, lambda client: client.plan(msgspec.to_builtins(read_job_file(file))))
+    response = call(target, lambda client: client.plan(msgspec.to_builtins(read_job_file(file))))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        _print_plan(answer)
-    return 1 if answer["code"] else 3 if answer["waiting"] else 0
+        _print_plan(response)
+    return 1 if response["code"] else 3 if response["waiting"] else 0
 
 
-def _print_plan(answer: dict[str, Any]) -> None:
-    if answer["code"]:
-        print(f"job {answer['job']} would be rejected: {answer['reason']}\nhint: {answer['hint']}")
+def _print_plan(response: dict[str, Any]) -> None:
+    if response["code"]:
+        print(f"job {response['job']} would be rejected: {response['reason']}\nhint: {response['hint']}")
         return
-    print(f"job {answer['job']} would be {answer['outcome']}, as version {answer['version']}")
-    for change in answer["changes"]:
-        print(f"  {change_words(change)}")
-    stops = {each["allocation"]: each["node"] for each in answer["stops"]}
-    places = {each["allocation"]: each["node"] for each in answer["places"]}
-    if due_ms := answer.get("next_run_ms"):
-        print(f"next run at {_moment(due_ms)}{'; if it ran now:' if places or answer['waiting'] else ''}")
+    print(f"job {response['job']} would be {response['outcome']}, as version {response['version']}")
+    for change in response["changes"]:
+        print(f"  {format_change(change)}")
+    stops = {each["allocation"]: each["node"] for each in response["stops"]}
+    places = {each["allocation"]: each["node"] for each in response["places"]}
+    if due_ms := response.get("next_run_ms"):
+        print(f"next run at {_format_time(due_ms)}{'; if it ran now:' if places or response['waiting'] else ''}")
     if stops or places:
         print()
         rows = [[name, stops.get(name), places.get(name)] for name in {**stops, **places}]
         print_table(("allocation", "stops on", "starts on"), rows)
-    if answer["steps"] > 1:
-        print(f"\nin {answer['steps']} steps, each after the previous one is ready")
-    if answer["waiting"]:
-        print(f"\n{answer['waiting']} would stay pending: {answer['reason']}")
+    if response["steps"] > 1:
+        print(f"\nin {response['steps']} steps, each after the previous one is ready")
+    if response["waiting"]:
+        print(f"\n{response['waiting']} would stay pending: {response['reason']}")
 
 
-def change_words(change: dict[str, Any]) -> str:
+def format_change(change: dict[str, Any]) -> str:
     """Format a change to one job field."""
-    return f"{change['field']}: {_written(change['before'])} → {_written(change['after'])}"
+    return f"{change['field']}: {_format_value(change['before'])} → {_format_value(change['after'])}"
 
 
-def _written(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """Format a value as it would appear in a YAML job file."""
     if value in (None, "", [], {}):
         return "-"
@@ -156,10 +156,10 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
     request = request_id or new_request_id()
 
     async def update(client: Client) -> dict[str, Any]:
-        shown = await client.job(f"{body['namespace']}/{body['name']}")
-        return await submit_and_wait(client, body, request, wait, wait_s, expected_version=shown["version"])
+        current = await client.job(f"{body['namespace']}/{body['name']}")
+        return await submit_and_wait(client, body, request, wait, wait_s, expected_version=current["version"])
 
-    return _told(target, {**call(target, update), "request_id": request})
+    return _print_job_result(target, {**call(target, update), "request_id": request})
 
 
 @job.command("history")
@@ -167,16 +167,16 @@ def update_job(target: Target, file: Path, request_id: str | None, wait: bool, w
 @target_options
 def job_history(target: Target, name: str) -> int:
     """List the retained revisions of a job and what each changed, newest first."""
-    answer = call(target, lambda client: client.history(name))
+    response = call(target, lambda client: client.history(name))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
         return 0
     rows = []
-    for revision in answer["revisions"]:
-        when = _moment(revision["time_ms"])
-        why = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
-        changed = [change_words(change) for change in revision["changes"]]
-        rows.append([revision["version"], when, "yes" if revision["stable"] else "", why or "; ".join(changed)])
+    for revision in response["revisions"]:
+        when = _format_time(revision["time_ms"])
+        rollback = f"rolled back from {revision['rolled_back_from']}" if revision["rolled_back_from"] else ""
+        changed = [format_change(change) for change in revision["changes"]]
+        rows.append([revision["version"], when, "yes" if revision["stable"] else "", rollback or "; ".join(changed)])
     print_table(("version", "since", "stable", "change"), rows)
     return 0
 
@@ -191,7 +191,7 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
     async def promote(client: Client) -> dict[str, Any]:
         return await client.promote(name, version or (await client.job(name))["version"])
 
-    return _told(target, call(target, promote))
+    return _print_job_result(target, call(target, promote))
 
 
 @job.command("rollback")
@@ -203,40 +203,40 @@ def promote_job(target: Target, name: str, version: int | None) -> int:
 @target_options
 def rollback_job(target: Target, name: str, version: int | None, request_id: str | None) -> int:
     """Roll back to an earlier revision. This creates a new version and keeps the current replica count."""
-    return _told(target, call(target, lambda client: client.rollback(name, version, request_id=request_id)))
+    return _print_job_result(target, call(target, lambda client: client.rollback(name, version, request_id=request_id)))
 
 
-def _told(target: Target, answer: dict[str, Any]) -> int:
+def _print_job_result(target: Target, response: dict[str, Any]) -> int:
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"job {answer['job']} version {answer['version']}, index {answer['index']}: {answer['outcome']}")
+        print(f"job {response['job']} version {response['version']}, index {response['index']}: {response['outcome']}")
     return 0
 
 
-def _add_kernel_limits(answer: dict[str, Any]) -> list[str]:
+def _add_kernel_limits(response: dict[str, Any]) -> list[str]:
     """Add the cgroup limits of each running allocation to `response`; return the IDs of those that differ from
     the job.
     """
-    wanted = answer["limits"]
-    wrong = []
-    for allocation in answer["allocations"]:
+    requested = response["limits"]
+    mismatched = []
+    for allocation in response["allocations"]:
         found = kernel_limits(allocation["pid"]) if allocation["state"] == "running" and allocation["pid"] else None
         if found is None:
             continue
         allocation["kernel"] = msgspec.to_builtins(found)
-        held = all(not wanted[key] or getattr(found, key) == wanted[key] for key in wanted)
-        allocation["kernel"]["equals_spec"] = held
-        if not held:
-            wrong.append(allocation["id"])
-    return wrong
+        matches = all(not requested[key] or getattr(found, key) == requested[key] for key in requested)
+        allocation["kernel"]["equals_spec"] = matches
+        if not matches:
+            mismatched.append(allocation["id"])
+    return mismatched
 
 
-def _print_limits(answer: dict[str, Any]) -> None:
-    wanted = answer["limits"]
+def _print_limits(response: dict[str, Any]) -> None:
+    requested = response["limits"]
     keys = ("cpu_millicores", "memory_bytes", "pids")
-    rows: list[list[Any]] = [["the job file", *(wanted[key] or "no limit" for key in keys), ""]]
-    for allocation in answer["allocations"]:
+    rows: list[list[Any]] = [["the job file", *(requested[key] or "no limit" for key in keys), ""]]
+    for allocation in response["allocations"]:
         if kernel := allocation.get("kernel"):
             values = [kernel[key] if kernel[key] is not None else "no limit" for key in keys]
             verdict = "matches the job" if kernel["equals_spec"] else "DIFFERS from the job"

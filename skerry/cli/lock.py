@@ -72,7 +72,7 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
         raise UsageError(f"--ttl {ttl_s:g}s is out of range", hint="use a TTL between 1s and 1h")
     if command:
         return call(target, lambda client: _run_under(client.lock(name, ttl_s=ttl_s, wait_s=wait_s), command, ttl_s))
-    held = call(target, lambda client: _taken(client.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
+    held = call(target, lambda client: _acquire_only(client.lock(name, ttl_s=ttl_s, wait_s=wait_s)))
     if target.output == "json":
         print_json(held)
     else:
@@ -86,11 +86,11 @@ def acquire_lock(target: Target, name: str, command: tuple[str, ...], ttl_s: flo
 @target_options
 def renew_lock(target: Target, name: str, session: str) -> int:
     """Extend the lock NAME by another TTL."""
-    answer = call(target, lambda client: client.renew_lock(name, session))
+    response = call(target, lambda client: client.renew_lock(name, session))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"lock {name} is held for {answer['ttl_ms'] / 1000:g} s, token {answer['token']}")
+        print(f"lock {name} is held for {response['ttl_ms'] / 1000:g} s, token {response['token']}")
     return 0
 
 
@@ -100,11 +100,11 @@ def renew_lock(target: Target, name: str, session: str) -> int:
 @target_options
 def release_lock(target: Target, name: str, session: str) -> int:
     """Release the lock NAME."""
-    answer = call(target, lambda client: client.release_lock(name, session))
+    response = call(target, lambda client: client.release_lock(name, session))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"lock {name}: {answer['state']}")
+        print(f"lock {name}: {response['state']}")
     return 0
 
 
@@ -112,20 +112,22 @@ def release_lock(target: Target, name: str, session: str) -> int:
 @target_options
 def list_locks(target: Target) -> int:
     """List held locks with their holders and the number of waiters."""
-    answer = call(target, lambda client: client.locks())
+    response = call(target, lambda client: client.locks())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         columns = ("lock", "holder", "token", "waiting", "session")
-        print_table(columns, [[row["client"] if c == "holder" else row[c] for c in columns] for row in answer["locks"]])
+        print_table(
+            columns, [[row["client"] if c == "holder" else row[c] for c in columns] for row in response["locks"]]
+        )
     return 0
 
 
-async def _taken(held: Lock) -> dict[str, Any]:
+async def _acquire_only(held: Lock) -> dict[str, Any]:
     """Acquire the lock without renewing it in the background, and return its details."""
     await held.acquire()
-    held.keep_no_longer()
-    await held.prolong()
+    held.stop_renewing()
+    await held.renew()
     return {"lock": held.name, "token": held.token, "session": held.session, "left_s": held.left_s}
 
 
@@ -168,14 +170,14 @@ async def _guard(
         LockLost: The lock could not be renewed, so the command was stopped.
     """
     exited = asyncio.ensure_future(supervisor.wait())
-    expiring = asyncio.ensure_future(held.runs_out(ttl_s * STOP_SHARE))
+    expiring = asyncio.ensure_future(held.wait_expiring(ttl_s * STOP_SHARE))
     while not exited.done() and not expiring.done():
         notify(0)
         await asyncio.wait({exited, expiring}, timeout=ttl_s / UPDATES_PER_TTL, return_when=asyncio.FIRST_COMPLETED)
     expiring.cancel()
     lost = not exited.done() or not held.left_s
     if lost:
-        held.keep_no_longer()
+        held.stop_renewing()
         notify(signal.SIGTERM)
         with suppress(OSError):  # a closed stderr must not release the lock early
             progress(f"the lock {held.name} cannot be renewed: stopping the command")

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_json, progress, shown, target_options
+from skerry.cli.common import Target, call, print_json, progress, escape_controls, target_options
 from skerry.client import Client
 from skerry.errors import ApiError
 
@@ -58,17 +58,17 @@ async def _read(
     while True:
         wait_ms = FOLLOW_WAIT_MS if follow and tail is None else 0
         try:
-            answer = await client.logs(name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms)
+            response = await client.logs(name, cursor=cursor, lines_max=LINES_MAX, wait_ms=wait_ms)
         except ApiError as error:
             if not (follow and cursor and error.retryable):
                 raise
-            answer = {"cursor": cursor, "lines": [], "ended": False, "errors": {name: error.code}}
-        cursor, new, ended = answer["cursor"], answer["lines"], answer["ended"]
-        all_read = not new or ended or answer.get("current", False)  # a busy allocation always has new lines
-        for allocation, why in answer["errors"].items():
-            if missing.get(allocation) != why:
-                progress(f"output of {allocation} is missing: {why}")
-        missing = answer["errors"]
+            response = {"cursor": cursor, "lines": [], "ended": False, "errors": {name: error.code}}
+        cursor, new, ended = response["cursor"], response["lines"], response["ended"]
+        all_read = not new or ended or response.get("current", False)  # a busy allocation always has new lines
+        for allocation, reason in response["errors"].items():
+            if missing.get(allocation) != reason:
+                progress(f"output of {allocation} is missing: {reason}")
+        missing = response["errors"]
         if tail is None:
             show(new)
         else:
@@ -98,4 +98,4 @@ def _print_line(line: dict[str, Any], times: bool) -> None:
     if times:
         prefix = datetime.fromtimestamp(line["t"], UTC).isoformat(timespec="milliseconds") + " " + prefix
     file = sys.stderr if line["stream"] == "stderr" else sys.stdout
-    print(prefix + (shown(line["text"]) if file.isatty() else line["text"]), file=file)
+    print(prefix + (escape_controls(line["text"]) if file.isatty() else line["text"]), file=file)

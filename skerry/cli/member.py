@@ -19,9 +19,9 @@ def member() -> None:
 @target_options
 def list_members(target: Target) -> int:
     """List the replicas with their role, address and replication progress."""
-    answer = call(target, lambda client: client.members())
+    response = call(target, lambda client: client.members())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
         return 0
     print_table(
         ("member", "role", "address", "match", "lag", "last contact", "store"),
@@ -35,10 +35,10 @@ def list_members(target: Target) -> int:
                 None if m["heard_ms"] is None else f"{m['heard_ms']} ms ago",
                 m["store"][:8],
             ]
-            for m in answer["members"]
+            for m in response["members"]
         ],
     )
-    if answer["leader"] is None:
+    if response["leader"] is None:
         print("no leader is reachable: this is one replica's view and may be stale")
     return 0
 
@@ -57,8 +57,10 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
         raise UsageError(f"{name!r} is not a valid replica ID", hint="a letter, then up to 30 of a-z, 0-9 and -")
     if not re.fullmatch(ADDRESS_PATTERN, links_address):
         raise UsageError(f"{links_address!r} is not a valid address", hint="write HOST:PORT, such as 192.0.2.4:7100")
-    answer = call(target, lambda client: client.add_member(name, links_address, learner=learner))
-    return _told(target, answer, f"{name} was added at {links_address}: start it there with `skerry replica --join`")
+    response = call(target, lambda client: client.add_member(name, links_address, learner=learner))
+    return _print_member_result(
+        target, response, f"{name} was added at {links_address}: start it there with `skerry replica --join`"
+    )
 
 
 @member.command("remove")
@@ -66,7 +68,7 @@ def add_member(target: Target, name: str, links_address: str, *, learner: bool) 
 @target_options
 def remove_member(target: Target, name: str) -> int:
     """Remove the replica ID, whether or not it is running. Its data directory cannot be used again."""
-    return _told(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
+    return _print_member_result(target, call(target, lambda client: client.remove_member(name)), f"{name} is removed")
 
 
 @member.command("promote")
@@ -74,8 +76,8 @@ def remove_member(target: Target, name: str) -> int:
 @target_options
 def promote_member(target: Target, name: str) -> int:
     """Promote the learner ID to a voter once it has caught up."""
-    answer = call(target, lambda client: client.promote_member(name))
-    return _told(target, answer, f"{name} becomes a voter once it has caught up")
+    response = call(target, lambda client: client.promote_member(name))
+    return _print_member_result(target, response, f"{name} becomes a voter once it has caught up")
 
 
 @member.command("transfer")
@@ -85,13 +87,13 @@ def promote_member(target: Target, name: str) -> int:
 @target_options
 def transfer(target: Target, successor: str) -> int:
     """Transfer leadership to another voter."""
-    answer = call(target, lambda client: client.transfer(successor))
-    return _told(target, answer, f"{answer['leader']} is the leader")
+    response = call(target, lambda client: client.transfer(successor))
+    return _print_member_result(target, response, f"{response['leader']} is the leader")
 
 
-def _told(target: Target, answer: dict[str, Any], text: str) -> int:
+def _print_member_result(target: Target, response: dict[str, Any], text: str) -> int:
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         print(text)
     return 0

@@ -19,11 +19,13 @@ def namespace() -> None:
 @target_options
 def list_namespaces(target: Target) -> int:
     """List namespaces with their quotas and usage."""
-    answer = call(target, lambda client: client.namespaces())
+    response = call(target, lambda client: client.namespaces())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        rows = [[n["namespace"], n["weight"], f"{n['share_percent']}%", _used(n)] for n in answer["namespaces"]]
+        rows = [
+            [n["namespace"], n["weight"], f"{n['share_percent']}%", _format_usage(n)] for n in response["namespaces"]
+        ]
         print_table(("namespace", "weight", "share", "used / quota"), rows)
     return 0
 
@@ -33,13 +35,15 @@ def list_namespaces(target: Target) -> int:
 @target_options
 def show_namespace(target: Target, name: str) -> int:
     """Show a namespace's weight, share of the cluster, quotas and usage."""
-    answer = call(target, lambda client: client.namespace(name))
+    response = call(target, lambda client: client.namespace(name))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
         return 0
-    print(f"namespace {name}: weight {answer['weight']}, {answer['share_percent']}% of the cluster")
-    names = list(dict.fromkeys([*answer["quota"], *answer["used"]]))
-    print_table(("resource", "used", "quota"), [[n, answer["used"].get(n, "0"), answer["quota"].get(n)] for n in names])
+    print(f"namespace {name}: weight {response['weight']}, {response['share_percent']}% of the cluster")
+    names = list(dict.fromkeys([*response["quota"], *response["used"]]))
+    print_table(
+        ("resource", "used", "quota"), [[n, response["used"].get(n, "0"), response["quota"].get(n)] for n in names]
+    )
     return 0
 
 
@@ -57,11 +61,13 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
     if not quotas and weight is None:
         raise UsageError("nothing to set", hint="pass RESOURCE=AMOUNT, RESOURCE- or --weight")
     names = [text.partition("=")[0].removesuffix("-") for text in quotas]
-    if twice := [each for each in dict.fromkeys(names) if names.count(each) > 1]:
-        raise UsageError(f"{twice[0]} is set more than once", hint="name each resource once")
+    if duplicates := [each for each in dict.fromkeys(names) if names.count(each) > 1]:
+        raise UsageError(f"{duplicates[0]} is set more than once", hint="name each resource once")
     remove = [text[:-1] for text in quotas if text.endswith("-") and "=" not in text]
-    put = dict(_parts(text) for text in quotas if text[:-1] not in remove)
-    return _told(target, name, call(target, lambda client: client.set_namespace(name, put, remove, weight)))
+    put = dict(_parse_quota(text) for text in quotas if text[:-1] not in remove)
+    return _print_namespace_result(
+        target, name, call(target, lambda client: client.set_namespace(name, put, remove, weight))
+    )
 
 
 @namespace.command("rm")
@@ -69,10 +75,12 @@ def set_namespace(target: Target, name: str, quotas: tuple[str, ...], weight: in
 @target_options
 def remove_namespace(target: Target, name: str) -> int:
     """Remove all quotas and the weight of a namespace. Its jobs are kept."""
-    return _told(target, name, call(target, lambda client: client.remove_namespace(name)), "has no quota and weight 1")
+    return _print_namespace_result(
+        target, name, call(target, lambda client: client.remove_namespace(name)), "has no quota and weight 1"
+    )
 
 
-def _parts(text: str) -> tuple[str, str]:
+def _parse_quota(text: str) -> tuple[str, str]:
     name, sign, amount = text.partition("=")
     if not (name and sign and amount):
         raise UsageError(
@@ -81,15 +89,15 @@ def _parts(text: str) -> tuple[str, str]:
     return name, amount
 
 
-def _used(shown: dict[str, Any]) -> str:
+def _format_usage(row: dict[str, Any]) -> str:
     """Format usage against quota, such as ``cpu 2/8, memory 1Gi/-``."""
-    names = dict.fromkeys([*shown["quota"], *shown["used"]])
-    return ", ".join(f"{name} {shown['used'].get(name, '0')}/{shown['quota'].get(name, '-')}" for name in names)
+    names = dict.fromkeys([*row["quota"], *row["used"]])
+    return ", ".join(f"{name} {row['used'].get(name, '0')}/{row['quota'].get(name, '-')}" for name in names)
 
 
-def _told(target: Target, name: str, answer: dict[str, Any], done: str = "") -> int:
+def _print_namespace_result(target: Target, name: str, response: dict[str, Any], done: str = "") -> int:
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"namespace {name}: {done or answer['outcome']}")
+        print(f"namespace {name}: {done or response['outcome']}")
     return 0

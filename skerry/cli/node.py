@@ -13,7 +13,7 @@ from cluster.quantities import UnitError
 from scheduler.model import TaintEffect
 from scheduler.taints import parse_label, parse_taint
 from scheduler.units import format_gpu
-from skerry.cli.common import POLL_S, Target, amount, call, print_json, print_table, progress, target_options
+from skerry.cli.common import POLL_S, Target, format_resources, call, print_json, print_table, progress, target_options
 from skerry.client import Client
 from skerry.errors import NotPlaced, UsageError
 
@@ -30,9 +30,9 @@ def node() -> None:
 @target_options
 def list_nodes(target: Target) -> int:
     """List nodes with their offered and allocated resources."""
-    answer = call(target, lambda client: client.nodes())
+    response = call(target, lambda client: client.nodes())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         print_table(
             ("node", "pool", "state", "offered", "allocated", "taints", "isolation"),
@@ -40,19 +40,19 @@ def list_nodes(target: Target) -> int:
                 [
                     n["id"],
                     n["pool"],
-                    n["state"] + _waits_for(n),
-                    amount(n["offered"]),
-                    amount(n["allocated"]) + " (over)" * bool(n["overbooked"]),
+                    n["state"] + _drain_summary(n),
+                    format_resources(n["offered"]),
+                    format_resources(n["allocated"]) + " (over)" * bool(n["overbooked"]),
                     ", ".join(n["taints"]),
                     n["isolation"]["level"],
                 ]
-                for n in answer["nodes"]
+                for n in response["nodes"]
             ],
         )
     return 0
 
 
-def _waits_for(node: dict[str, Any]) -> str:
+def _drain_summary(node: dict[str, Any]) -> str:
     """Summarize the jobs that a drain is waiting for, for a table cell."""
     jobs = [each["job"] for each in node.get("waits_for", ())]
     return f", waits for {', '.join(jobs[:JOBS_NAMED])}{' …' if jobs[JOBS_NAMED:] else ''}" if jobs else ""
@@ -63,29 +63,29 @@ def _waits_for(node: dict[str, Any]) -> str:
 @target_options
 def show_node(target: Target, name: str) -> int:
     """Show a node's capacity, allocated resources and usage. With -o json, also lists its allocations."""
-    answer = call(target, lambda client: client.node(name))
+    response = call(target, lambda client: client.node(name))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
         return 0
-    print(f"node {answer['id']}: {answer['state']}, isolation {answer['isolation']['level']}")
-    for line in _waiting_words(answer):
+    print(f"node {response['id']}: {response['state']}, isolation {response['isolation']['level']}")
+    for line in _drain_details(response):
         print(f"  {line}")
-    if answer["isolation"].get("why"):
-        print(f"  {answer['isolation']['why']}")
-    print(f"pool       {answer['pool']}")
-    print(f"capacity   {amount(answer['capacity'])}")
-    if answer["offered"] != answer["capacity"]:
-        print(f"offered    {amount(answer['offered'])}")
-    print(f"allocated  {amount(answer['allocated'])}")
-    if over := answer["overbooked"]:
+    if response["isolation"].get("why"):
+        print(f"  {response['isolation']['why']}")
+    print(f"pool       {response['pool']}")
+    print(f"capacity   {format_resources(response['capacity'])}")
+    if response["offered"] != response["capacity"]:
+        print(f"offered    {format_resources(response['offered'])}")
+    print(f"allocated  {format_resources(response['allocated'])}")
+    if over := response["overbooked"]:
         print(f"  more {' and '.join(over)} allocated than offered: new allocations wait until enough is freed")
-    if gpus := answer.get("gpus"):
+    if gpus := response.get("gpus"):
         free = ", ".join(format_gpu(left) for left in gpus["free_thousandths"])
         print(f"gpus       {len(gpus['free_thousandths'])} {gpus['model']}, free per GPU: {free}")
-    print(f"labels     {', '.join(f'{key}={value}' for key, value in answer['labels'].items())}")
-    print(f"taints     {', '.join(answer['taints']) or 'none'}")
-    used = answer.get("used")
-    print(f"used       {amount(used) if used else 'not reported yet'}")
+    print(f"labels     {', '.join(f'{key}={value}' for key, value in response['labels'].items())}")
+    print(f"taints     {', '.join(response['taints']) or 'none'}")
+    used = response.get("used")
+    print(f"used       {format_resources(used) if used else 'not reported yet'}")
     return 0
 
 
@@ -94,7 +94,7 @@ def show_node(target: Target, name: str) -> int:
 @target_options
 def cordon_node(target: Target, name: str) -> int:
     """Mark the node as unschedulable. Running allocations are not affected."""
-    return _set(target, name, on=True)
+    return _set_cordon(target, name, on=True)
 
 
 @node.command("drain")
@@ -116,48 +116,48 @@ def drain_node(target: Target, name: str, wait: bool, wait_s: float) -> int:
     A service is stopped even if no other node has capacity, unless its disruption budget forbids that. --wait names
     such services, and exits 3 if the node is not empty or they are not running by the timeout.
     """
-    answer = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
+    response = call(target, lambda client: _drain(client, name, wait_s if wait else 0.0))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        left = answer["allocations"] or answer["displaced"]
+        left = response["allocations"] or response["displaced"]
         print(f"node {name}: draining" if left else f"node {name}: drained, nothing is left on it")
-        for line in _waiting_words(answer):
+        for line in _drain_details(response):
             print(f"  {line}")
     return 0
 
 
 async def _drain(client: Client, name: str, wait_s: float) -> dict[str, Any]:
-    answer = await client.drain(name)
-    left = await _left(client, name)
+    response = await client.drain(name)
+    left = await _drain_status(client, name)
     try:
         async with asyncio.timeout(wait_s) if wait_s else contextlib.nullcontext():
-            told: dict[str, Any] = {}
+            last_printed: dict[str, Any] = {}
             while wait_s and (left["allocations"] or left["displaced"]):
-                if left != told:
-                    words = [f"{len(left['allocations'])} left", *_waiting_words(left)]
-                    progress(f"  {'; '.join(words)}")
-                    told = left
+                if left != last_printed:
+                    parts = [f"{len(left['allocations'])} left", *_drain_details(left)]
+                    progress(f"  {'; '.join(parts)}")
+                    last_printed = left
                 await asyncio.sleep(POLL_S)
-                left = await _left(client, name)
+                left = await _drain_status(client, name)
     except TimeoutError:
-        still, why = (
+        remaining, reason = (
             left["allocations"],
-            "; ".join(_waiting_words(left)) or "their exits are not reported yet",
+            "; ".join(_drain_details(left)) or "their exits are not reported yet",
         )
-        if not still:
+        if not remaining:
             raise NotPlaced(
-                f"after {wait_s:g} s {name} is empty, but {why}",
+                f"after {wait_s:g} s {name} is empty, but {reason}",
                 hint=f"add capacity, or undo the drain with `skerry node uncordon {name}`",
             ) from None
         raise NotPlaced(
-            f"after {wait_s:g} s {len(still)} allocations are still on {name}: {why}",
-            hint=f"`skerry explain {still[0].rpartition('.')[0]}` shows the status; batch jobs are left to finish",
+            f"after {wait_s:g} s {len(remaining)} allocations are still on {name}: {reason}",
+            hint=f"`skerry explain {remaining[0].rpartition('.')[0]}` shows the status; batch jobs are left to finish",
         ) from None
-    return {**answer, **left}
+    return {**response, **left}
 
 
-async def _left(client: Client, name: str) -> dict[str, Any]:
+async def _drain_status(client: Client, name: str) -> dict[str, Any]:
     """Return the allocations that are still on a node, the services that have not restarted elsewhere, and why."""
     node = await client.node(name)
     displaced = node.get("displaced", [])
@@ -167,7 +167,7 @@ async def _left(client: Client, name: str) -> dict[str, Any]:
     return {"allocations": allocations, "waits_for": node.get("waits_for", []), "displaced": displaced}
 
 
-def _waiting_words(node: dict[str, Any]) -> list[str]:
+def _drain_details(node: dict[str, Any]) -> list[str]:
     """Describe what a drain is waiting for, one line per job."""
     jobs = node.get("waits_for", [])
     lines = [f"waits for {each['allocations']} of {each['job']}: {each['why']}" for each in jobs[:JOBS_NAMED]]
@@ -175,8 +175,8 @@ def _waiting_words(node: dict[str, Any]) -> list[str]:
         lines.append(f"and for {len(jobs) - JOBS_NAMED} other jobs")
     displaced = node.get("displaced", [])
     for each in displaced[:JOBS_NAMED]:
-        why = each.get("why") or f"see `skerry explain {each['job']}`"
-        lines.append(f"{each['job']} has {each['allocations']} allocation(s) not running elsewhere: {why}")
+        reason = each.get("why") or f"see `skerry explain {each['job']}`"
+        lines.append(f"{each['job']} has {each['allocations']} allocation(s) not running elsewhere: {reason}")
     if displaced[JOBS_NAMED:]:
         lines.append(f"so do {len(displaced) - JOBS_NAMED} other jobs (see `skerry node show -o json`)")
     return lines
@@ -187,7 +187,7 @@ def _waiting_words(node: dict[str, Any]) -> list[str]:
 @target_options
 def uncordon_node(target: Target, name: str) -> int:
     """Make the node schedulable again."""
-    return _set(target, name, on=False)
+    return _set_cordon(target, name, on=False)
 
 
 @node.command("rm")
@@ -198,7 +198,7 @@ def remove_node(target: Target, name: str) -> int:
 
     Its allocations are rescheduled. Make sure that the machine is off, or they may run twice.
     """
-    return _told(target, name, call(target, lambda client: client.remove_node(name)))
+    return _print_result(target, name, call(target, lambda client: client.remove_node(name)))
 
 
 @node.command("label")
@@ -207,10 +207,10 @@ def remove_node(target: Target, name: str) -> int:
 @target_options
 def label_node(target: Target, name: str, labels: tuple[str, ...]) -> int:
     """Add labels to the node (KEY=VALUE), or remove them (KEY-)."""
-    put = dict(_parsed(parse_label, text) for text in labels if not text.endswith("-"))
+    put = dict(_parse_argument(parse_label, text) for text in labels if not text.endswith("-"))
     remove = [text[:-1] for text in labels if text.endswith("-")]
-    answer = call(target, lambda client: client.label(name, put=put, remove=remove))
-    return _told(target, name, answer)
+    response = call(target, lambda client: client.label(name, put=put, remove=remove))
+    return _print_result(target, name, response)
 
 
 @node.command("taint")
@@ -222,10 +222,10 @@ def taint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
 
     EFFECT is NoSchedule, PreferNoSchedule or NoExecute. NoExecute also evicts running allocations.
     """
-    parsed = [_parsed(parse_taint, text) for text in taints]
+    parsed = [_parse_argument(parse_taint, text) for text in taints]
     put = [{"key": taint.key, "value": taint.value, "effect": taint.effect.value} for taint in parsed]
-    answer = call(target, lambda client: client.taint(name, put=put))
-    return _told(target, name, answer)
+    response = call(target, lambda client: client.taint(name, put=put))
+    return _print_result(target, name, response)
 
 
 @node.command("untaint")
@@ -240,29 +240,29 @@ def untaint_node(target: Target, name: str, taints: tuple[str, ...]) -> int:
         if effect and effect not in tuple(TaintEffect):
             raise UsageError(f"{effect!r} is not an effect", hint=f"use one of {', '.join(TaintEffect)}, or omit it")
         remove.append({"key": key.partition("=")[0], "effect": effect})
-    answer = call(target, lambda client: client.taint(name, remove=remove))
-    return _told(target, name, answer)
+    response = call(target, lambda client: client.taint(name, remove=remove))
+    return _print_result(target, name, response)
 
 
-def _parsed(parse: Callable[[str], T], text: str) -> T:
+def _parse_argument(parse: Callable[[str], T], text: str) -> T:
     try:
         return parse(text)
     except UnitError as error:
         raise UsageError(str(error), hint=error.hint) from None
 
 
-def _told(target: Target, name: str, answer: dict[str, Any]) -> int:
+def _print_result(target: Target, name: str, response: dict[str, Any]) -> int:
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"node {name}: {answer['outcome']}")
+        print(f"node {name}: {response['outcome']}")
     return 0
 
 
-def _set(target: Target, name: str, *, on: bool) -> int:
-    answer = call(target, lambda client: client.cordon(name, on=on))
+def _set_cordon(target: Target, name: str, *, on: bool) -> int:
+    response = call(target, lambda client: client.cordon(name, on=on))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         print(f"node {name}: {'cordoned' if on else 'ready'}")
     return 0

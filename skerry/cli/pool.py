@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, amount, call, print_json, print_table, target_options
+from skerry.cli.common import Target, format_resources, call, print_json, print_table, target_options
 
 
 @click.group()
@@ -16,15 +16,21 @@ def pool() -> None:
 @target_options
 def list_pools(target: Target) -> int:
     """List pools with their offered and allocated resources."""
-    answer = call(target, lambda client: client.pools())
+    response = call(target, lambda client: client.pools())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         print_table(
             ("pool", "nodes", "overcommit", "offered", "allocated"),
             [
-                [p["pool"], p["nodes"], _factors(p), amount(p["offered"]), amount(p["allocated"])]
-                for p in answer["pools"]
+                [
+                    p["pool"],
+                    p["nodes"],
+                    _format_factors(p),
+                    format_resources(p["offered"]),
+                    format_resources(p["allocated"]),
+                ]
+                for p in response["pools"]
             ],
         )
     return 0
@@ -35,15 +41,15 @@ def list_pools(target: Target) -> int:
 @target_options
 def show_pool(target: Target, name: str) -> int:
     """Show a pool and its overbooked nodes."""
-    answer = call(target, lambda client: client.pool(name))
+    response = call(target, lambda client: client.pool(name))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
         return 0
-    print(f"pool {name}: overcommit {_factors(answer)}")
-    print(f"nodes      {answer['nodes']}")
-    print(f"offered    {amount(answer['offered'])}")
-    print(f"allocated  {amount(answer['allocated'])}")
-    if over := answer["overbooked"]:
+    print(f"pool {name}: overcommit {_format_factors(response)}")
+    print(f"nodes      {response['nodes']}")
+    print(f"offered    {format_resources(response['offered'])}")
+    print(f"allocated  {format_resources(response['allocated'])}")
+    if over := response["overbooked"]:
         print(f"overbooked {', '.join(over)}: allocations keep running, but new ones wait until enough is freed")
     return 0
 
@@ -60,7 +66,7 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
     but an overbooked node accepts no new requests for that resource until enough is freed.
     """
     factors = {resource: text for resource, text in (("cpu", cpu), ("memory", memory)) if text is not None}
-    return _told(target, name, call(target, lambda client: client.set_pool(name, factors)))
+    return _print_pool_result(target, name, call(target, lambda client: client.set_pool(name, factors)))
 
 
 @pool.command("rm")
@@ -68,17 +74,17 @@ def set_pool(target: Target, name: str, cpu: str | None, memory: str | None) -> 
 @target_options
 def remove_pool(target: Target, name: str) -> int:
     """Remove a pool's overcommit settings. Its nodes and jobs are kept."""
-    return _told(target, name, call(target, lambda client: client.remove_pool(name)))
+    return _print_pool_result(target, name, call(target, lambda client: client.remove_pool(name)))
 
 
-def _factors(shown: dict[str, Any]) -> str:
+def _format_factors(row: dict[str, Any]) -> str:
     """Format overcommit factors, such as ``cpu 1.5, memory 1``."""
-    return ", ".join(f"{resource} {factor}" for resource, factor in shown["overcommit"].items())
+    return ", ".join(f"{resource} {factor}" for resource, factor in row["overcommit"].items())
 
 
-def _told(target: Target, name: str, answer: dict[str, Any]) -> int:
+def _print_pool_result(target: Target, name: str, response: dict[str, Any]) -> int:
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"pool {name}: {answer['outcome']}")
+        print(f"pool {name}: {response['outcome']}")
     return 0

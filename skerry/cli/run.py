@@ -10,9 +10,9 @@ import click
 import msgspec
 
 from scheduler import jobfile
-from scheduler.jobspec import READY_S, JobSpec
+from scheduler.jobspec import DEFAULT_MIN_READY_S, JobSpec
 from scheduler.model import JOB_FILE_BYTES_MAX
-from skerry.cli.common import POLL_S, Target, call, exit_words, print_json, progress, target_options
+from skerry.cli.common import POLL_S, Target, call, format_exit, print_json, progress, target_options
 from skerry.client import Client, new_request_id
 from skerry.errors import JobFailed, NotComplete, NotPlaced, UsageError
 
@@ -47,13 +47,13 @@ def run_job(target: Target, file: Path, request_id: str | None, wait: bool, wait
     spec = read_job_file(file)
     request = request_id or new_request_id()
     body: dict[str, Any] = msgspec.to_builtins(spec)
-    answer = call(target, lambda client: submit_and_wait(client, body, request, wait, wait_s))
-    answer["request_id"] = request
+    response = call(target, lambda client: submit_and_wait(client, body, request, wait, wait_s))
+    response["request_id"] = request
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
         print(
-            f"job {answer['job']} version {answer['version']} committed at index {answer['index']}: {answer['state']}"
+            f"job {response['job']} version {response['version']} committed at index {response['index']}: {response['state']}"
         )
     return 0
 
@@ -68,99 +68,103 @@ async def submit_and_wait(
         NotPlaced, NotComplete: The wait timed out.
         JobFailed: The job failed, is crash-looping, was stopped, or its new revision stalled and was rolled back.
     """
-    answer = await client.submit(body, request_id=request_id, expected_version=expected_version)
-    if answer.get("outcome") == "unchanged" and answer["state"] in ENDED_STATES:
+    response = await client.submit(body, request_id=request_id, expected_version=expected_version)
+    if response.get("outcome") == "unchanged" and response["state"] in ENDED_STATES:
         progress(
-            f"job {answer['job']} has ended and is unchanged: to run it again, `skerry stop {answer['job']}` first"
+            f"job {response['job']} has ended and is unchanged: to run it again, `skerry stop {response['job']}` first"
         )
     if not wait:
-        return answer
-    progress(f"job {answer['job']} accepted at index {answer['index']}; waiting for it")
-    last, since, told = "", time.monotonic(), False
+        return response
+    progress(f"job {response['job']} accepted at index {response['index']}; waiting for it")
+    last, since, reason_printed = "", time.monotonic(), False
     try:
         async with asyncio.timeout(wait_s):
             while True:
-                shown = await client.job(answer["job"])
-                answer["state"] = shown["state"]
-                if shown["state"] == "quarantined" or shown["rollout"] is None:
-                    raise JobFailed(shown["reason"], hint="this is a bug in Skerry; a replica's log has the traceback")
-                if (line := _tally(shown)) != last:
+                current = await client.job(response["job"])
+                response["state"] = current["state"]
+                if current["state"] == "quarantined" or current["rollout"] is None:
+                    raise JobFailed(
+                        current["reason"], hint="this is a bug in Skerry; a replica's log has the traceback"
+                    )
+                if (line := _format_progress(current)) != last:
                     progress(f"  {line}")
-                    last, since, told = line, time.monotonic(), False
-                elif shown.get("reason") and not told and time.monotonic() - since > STALL_NOTICE_S:
-                    progress(f"  {shown['reason']}")
-                    told = True
-                if _wait_is_over(shown, body, unchanged_s=time.monotonic() - since):
+                    last, since, reason_printed = line, time.monotonic(), False
+                elif current.get("reason") and not reason_printed and time.monotonic() - since > STALL_NOTICE_S:
+                    progress(f"  {current['reason']}")
+                    reason_printed = True
+                if _wait_is_over(current, body, unchanged_s=time.monotonic() - since):
                     break
                 await asyncio.sleep(POLL_S)
     except asyncio.CancelledError:
-        progress(f"job {answer['job']} keeps running; stop it with `skerry stop {answer['job']}`")
+        progress(f"job {response['job']} keeps running; stop it with `skerry stop {response['job']}`")
         raise
     except TimeoutError:
-        explained = await client.explain(answer["job"])
-        late = NotComplete if body["kind"] == "batch" and answer["state"] == "running" else NotPlaced
-        raise late(
-            f"job {answer['job']} was accepted at index {answer['index']}, but after {wait_s:g} s it is {last}",
-            hint=f"{explained.get('reason')}; see `skerry explain {answer['job']}`",
-            job=answer["job"],
-            index=answer["index"],
+        explained = await client.explain(response["job"])
+        error_type = NotComplete if body["kind"] == "batch" and response["state"] == "running" else NotPlaced
+        raise error_type(
+            f"job {response['job']} was accepted at index {response['index']}, but after {wait_s:g} s it is {last}",
+            hint=f"{explained.get('reason')}; see `skerry explain {response['job']}`",
+            job=response["job"],
+            index=response["index"],
         ) from None
-    if answer["state"] in ("failed", "crash-looping"):
-        ends = sorted({last_exit(a) for a in shown["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
-        what = "failed" if answer["state"] == "failed" else "is crash-looping"
-        raise JobFailed(f"job {answer['job']} {what}: {', '.join(ends)}", hint=f"see `skerry logs {answer['job']}`")
-    if answer["state"] == "stopped":
-        raise JobFailed(f"job {answer['job']} was stopped meanwhile", hint=f"see `skerry job show {answer['job']}`")
-    if shown["version"] != answer["version"]:
-        revisions = (await client.history(answer["job"]))["revisions"]
-        if answer["version"] in [revision["rolled_back_from"] for revision in revisions]:
+    if response["state"] in ("failed", "crash-looping"):
+        exits = sorted({last_exit(a) for a in current["allocations"] if a["state"] == "failed" or a["waiting"]} - {"-"})
+        what = "failed" if response["state"] == "failed" else "is crash-looping"
+        raise JobFailed(
+            f"job {response['job']} {what}: {', '.join(exits)}", hint=f"see `skerry logs {response['job']}`"
+        )
+    if response["state"] == "stopped":
+        raise JobFailed(f"job {response['job']} was stopped meanwhile", hint=f"see `skerry job show {response['job']}`")
+    if current["version"] != response["version"]:
+        revisions = (await client.history(response["job"]))["revisions"]
+        if response["version"] in [revision["rolled_back_from"] for revision in revisions]:
             raise JobFailed(
-                f"version {answer['version']} of job {answer['job']} stalled and was rolled back",
-                hint=f"see `skerry job history {answer['job']}`",
+                f"version {response['version']} of job {response['job']} stalled and was rolled back",
+                hint=f"see `skerry job history {response['job']}`",
             )
-    return answer
+    return response
 
 
-def _wait_is_over(shown: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
-    if shown["state"] in FINAL_STATES:
+def _wait_is_over(current: dict[str, Any], body: dict[str, Any], *, unchanged_s: float) -> bool:
+    if current["state"] in FINAL_STATES:
         return True
     if body["kind"] != "service":
         return False
-    rollout, strategy = shown["rollout"], body.get("strategy") or {}
-    if shown["state"] == "crash-looping":
+    rollout, strategy = current["rollout"], body.get("strategy") or {}
+    if current["state"] == "crash-looping":
         return not (strategy.get("auto_rollback") and rollout["phase"] in ("rolling", "stalled"))
     if strategy.get("type") == "Recreate":  # has no rollout, so the server does not time readiness
         ready_s = body.get("minReadySeconds")
-        if unchanged_s < (READY_S if ready_s is None else ready_s):
+        if unchanged_s < (DEFAULT_MIN_READY_S if ready_s is None else ready_s):
             return False
-    return bool(rollout["phase"] in ("done", "canary") and rollout["ready"] >= shown["replicas"])
+    return bool(rollout["phase"] in ("done", "canary") and rollout["ready"] >= current["replicas"])
 
 
 def last_exit(allocation: dict[str, Any]) -> str:
     """Describe the allocation's most recent exit, even if it has been restarted since."""
     attempts = (allocation, *allocation.get("previous", ()))
-    return exit_words(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
+    return format_exit(next((attempt["exit"] for attempt in attempts if attempt.get("exit")), None))
 
 
-def _tally(shown: dict[str, Any]) -> str:
+def _format_progress(current: dict[str, Any]) -> str:
     counts: dict[str, int] = {}
-    for allocation in shown["allocations"]:
+    for allocation in current["allocations"]:
         counts[allocation["state"]] = counts.get(allocation["state"], 0) + 1
     parts = [f"{n} {state}" for state, n in sorted(counts.items())]
-    rollout = shown["rollout"]
+    rollout = current["rollout"]
     if rollout["phase"] == "done" and rollout["ready"] < counts.get("running", 0):
         parts.append(f"{rollout['ready']} ready")
-    rolls = "" if rollout["phase"] == "done" else f"; {rollout_words(shown)}"
-    return f"{shown['state']} ({', '.join(parts) or 'nothing placed yet'}){rolls}"
+    suffix = "" if rollout["phase"] == "done" else f"; {format_rollout(current)}"
+    return f"{current['state']} ({', '.join(parts) or 'nothing placed yet'}){suffix}"
 
 
-def rollout_words(shown: dict[str, Any]) -> str:
+def format_rollout(current: dict[str, Any]) -> str:
     """Describe the progress of a rollout."""
-    rollout, wanted = shown["rollout"], shown["replicas"]
-    told = f"revision {rollout['revision']} {rollout['phase']}: {rollout['updated']} of {wanted} replaced"
+    rollout, wanted = current["rollout"], current["replicas"]
+    summary = f"revision {rollout['revision']} {rollout['phase']}: {rollout['updated']} of {wanted} replaced"
     if rollout["phase"] == "canary":
-        return f"{told}; next, run `skerry job promote {shown['job']}` or `skerry job rollback {shown['job']}`"
-    return f"{told}, {rollout['ready']} ready"
+        return f"{summary}; next, run `skerry job promote {current['job']}` or `skerry job rollback {current['job']}`"
+    return f"{summary}, {rollout['ready']} ready"
 
 
 def read_job_file(file: Path) -> JobSpec:
@@ -171,16 +175,16 @@ def read_job_file(file: Path) -> JobSpec:
         JobFileError: The content is invalid.
     """
     if file == STDIN:
-        return _checked(sys.stdin.buffer.read(JOB_FILE_BYTES_MAX + 1))
+        return _parse_and_validate(sys.stdin.buffer.read(JOB_FILE_BYTES_MAX + 1))
     try:
         with file.open("rb") as stream:
             data = stream.read(JOB_FILE_BYTES_MAX + 1)
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}", hint="pass the path of a job file") from None
-    return _checked(data, name=file.name)
+    return _parse_and_validate(data, name=file.name)
 
 
-def _checked(data: bytes, **options: str) -> JobSpec:
+def _parse_and_validate(data: bytes, **options: str) -> JobSpec:
     spec = jobfile.parse_job(data, **options)
     jobfile.resolve(spec)  # report bad units and contradictions before contacting the cluster
     return spec
@@ -192,9 +196,9 @@ def _checked(data: bytes, **options: str) -> JobSpec:
 @target_options
 def stop_job(target: Target, job: str, request_id: str | None) -> int:
     """Stop every allocation of JOB (name, or namespace/name)."""
-    answer = call(target, lambda client: client.stop(job, request_id=request_id))
+    response = call(target, lambda client: client.stop(job, request_id=request_id))
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(f"job {answer['job']}: stop committed at index {answer['index']}")
+        print(f"job {response['job']}: stop committed at index {response['index']}")
     return 0

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from cluster.config import Loaded, load
+from cluster.config import LoadedConfig, load
 from skerry.errors import UsageError
 
 
@@ -24,7 +24,7 @@ def settings_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
 
 
-def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[str, object]) -> Loaded:
+def load_settings(file: Path | None, settings: tuple[str, ...], named: Mapping[str, object]) -> LoadedConfig:
     """Load the configuration, with `named` flags and ``--set`` values taking precedence.
 
     Raises:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from skerry.cli.common import empty_folder, output_option, print_json, print_table, progress
+from skerry.cli.common import prepare_trace_dir, output_option, print_json, print_table, progress
 from skerry.errors import FAILED, OK, UNKNOWN, UsageError
 
 if TYPE_CHECKING:
     from chaos.sim.swarm.report import Report
-    from chaos.sim.swarm.repro import Wanted
+    from chaos.sim.swarm.repro import RunOptions
 
 SEEDS_DEFAULT = 20
 SEEDS_MAX = 10_000_000
@@ -77,21 +77,21 @@ def sim(
     """
     if ctx.invoked_subcommand is not None:
         return OK
-    from chaos.sim.swarm.repro import Wanted, parse_faults
+    from chaos.sim.swarm.repro import RunOptions, parse_faults
 
     if seed is not None and seeds is not None:
         raise UsageError("give --seeds or --seed, not both", hint="use --from to set the first of --seeds")
     if seed is None and (out is not None or show_plan or faults is not None):
         raise UsageError("--out, --plan and --faults need a single seed", hint="pass --seed")
-    wanted = Wanted(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
+    overrides = RunOptions(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
     if seed is not None and show_plan:
-        return _show_plan(wanted, seed, output)
+        return _show_plan(overrides, seed, output)
     chosen = range(seed, seed + 1) if seed is not None else range(first, first + (seeds or SEEDS_DEFAULT))
     if out is not None:
-        empty_folder(out)
+        prepare_trace_dir(out)
     sample = compare if compare is not None else (COMPARED_DEFAULT if seed is None and not breaks else 0)
-    report = _carry_out(wanted, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not breaks)
-    return _tell(report, output)
+    report = _run_campaign(overrides, chosen, sample, out, fail_fast=fail_fast, shrink=shrink and not breaks)
+    return _print_report(report, output)
 
 
 @sim.command("breaks")
@@ -107,11 +107,11 @@ def sim(
 @output_option
 def breaks_command(names: tuple[str, ...], docs: Path | None, starts: int, output: str) -> int:
     """List the mutations (deliberate bugs) and the checker that must catch each, or measure how quickly it does."""
-    from chaos.breaks import BREAKS, find_breaks
+    from chaos.breaks import MUTATIONS, find_mutations
     from chaos.errors import BreakUnknown
 
     try:
-        rows = find_breaks(names) if names else [each for _, each in sorted(BREAKS.items())]
+        rows = find_mutations(names) if names else [each for _, each in sorted(MUTATIONS.items())]
     except BreakUnknown as error:
         raise UsageError(error.message, hint=error.hint or "") from None
     if docs is not None:
@@ -132,13 +132,13 @@ def _measure(names: list[str], docs: Path, starts: int, output: str) -> int:
     """
     import msgspec
 
-    from chaos.sim.swarm.catching import STARTS, catch, markdown
+    from chaos.sim.swarm.catching import STARTS, score_mutations, markdown
     from chaos.sim.swarm.run import runner
     from skerry.cli.bench import rewrite_table
 
     found = []
     for name in names:
-        found += catch([name], runner, progress, STARTS[:starts])
+        found += score_mutations([name], runner, progress, STARTS[:starts])
         rewrite_table(docs, "sim breaks", markdown(found, docs.read_text(encoding="utf-8")))
     if output == "json":
         print_json({"breaks": msgspec.to_builtins(found)})
@@ -161,12 +161,12 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
     """
     import msgspec
 
-    from chaos.exhaustive.scopes import MILLION, SCOPES
-    from chaos.exhaustive.search import explored
+    from chaos.exhaustive.scopes import DEFAULT_SCOPE, SCOPES
+    from chaos.exhaustive.search import explore_scopes
 
     if unknown := [name for name in scopes if name not in SCOPES]:
         raise UsageError(f"unknown scope {unknown[0]!r}", hint=f"use one of: {', '.join(SCOPES)}")
-    found = explored(scopes or (MILLION,), states)
+    found = explore_scopes(scopes or (DEFAULT_SCOPE,), states)
     if output == "json":
         print_json(msgspec.to_builtins(found))
     else:
@@ -187,54 +187,56 @@ def exhaustive(scopes: tuple[str, ...], states: int, output: str) -> int:
 def digests(seeds: tuple[int, ...], breaks: tuple[str, ...], transport: Any, faults: str | None, policy: Any) -> int:
     """Print the trace digest of each seed, for the determinism check."""
     from chaos.sim.swarm.campaign import Campaign
-    from chaos.sim.swarm.interruption import interruption
-    from chaos.sim.swarm.repro import Wanted, parse_faults
+    from chaos.sim.swarm.interruption import defer_interrupt
+    from chaos.sim.swarm.repro import RunOptions, parse_faults
     from chaos.sim.swarm.run import runner
 
-    wanted = Wanted(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
+    overrides = RunOptions(breaks=breaks, transport=transport, faults=parse_faults(faults), policy=policy)
     found: dict[str, str] = {}
-    with runner(breaks) as run, interruption() as interrupted:
-        campaign = Campaign(run, wanted, say=progress)
+    with runner(breaks) as run, defer_interrupt() as interrupted:
+        campaign = Campaign(run, overrides, say=progress)
         for seed in seeds:
             found[str(seed)] = campaign.run_seed(seed, digest=True).digest
-            if interrupted.asked:
+            if interrupted.requested:
                 break
     print_json({"digests": found})
     return OK
 
 
-def _carry_out(wanted: Wanted, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool) -> Report:
+def _run_campaign(
+    overrides: RunOptions, seeds: range, sample: int, out: Path | None, *, fail_fast: bool, shrink: bool
+) -> Report:
     from chaos.sim.swarm.campaign import Campaign
     from chaos.sim.swarm.run import runner
     from chaos.sim.swarm.twice import SecondRun
 
-    twice = _spread(seeds, sample)
+    compared = _sample_seeds(seeds, sample)
     with ExitStack() as stack:
-        run = stack.enter_context(runner(wanted.breaks, out=out))
-        second = stack.enter_context(SecondRun(twice, _options(wanted))) if twice else None
-        trials = SHRINK_TRIALS if shrink and out is None and wanted.faults is None else 0
-        campaign = Campaign(run, wanted, say=progress, shrink_trials=trials, fail_fast=fail_fast)
-        return campaign.carry_out(seeds, twice=twice, again=second.digests if second else None)
+        run = stack.enter_context(runner(overrides.breaks, out=out))
+        second = stack.enter_context(SecondRun(compared, _options(overrides))) if compared else None
+        trials = SHRINK_TRIALS if shrink and out is None and overrides.faults is None else 0
+        campaign = Campaign(run, overrides, say=progress, shrink_trials=trials, fail_fast=fail_fast)
+        return campaign.run_seeds(seeds, twice=compared, again=second.digests if second else None)
 
 
-def _spread(seeds: range, count: int) -> Sequence[int]:
+def _sample_seeds(seeds: range, count: int) -> Sequence[int]:
     """Pick `count` evenly spaced seeds."""
     count = min(count, len(seeds))
     return [seeds[number * len(seeds) // count] for number in range(count)]
 
 
-def _options(wanted: Wanted) -> list[str]:
+def _options(overrides: RunOptions) -> list[str]:
     """Convert the overrides to command-line options for the determinism check's second process."""
-    return wanted.line(0).split()[4:]
+    return overrides.repro_command(0).split()[4:]
 
 
-def _tell(report: Report, output: str) -> int:
-    from chaos.sim.swarm.report import as_json, in_words
+def _print_report(report: Report, output: str) -> int:
+    from chaos.sim.swarm.report import as_json, format_report
 
     if output == "json":
         print_json(as_json(report))
     else:
-        print("\n".join(in_words(report)))
+        print("\n".join(format_report(report)))
     if not report.ok:
         return FAILED
     if report.interrupted:
@@ -242,10 +244,10 @@ def _tell(report: Report, output: str) -> int:
     return UNKNOWN if report.undecided else OK
 
 
-def _show_plan(wanted: Wanted, seed: int, output: str) -> int:
+def _show_plan(overrides: RunOptions, seed: int, output: str) -> int:
     from chaos.sim.swarm.plan import draw_plan, plan_to_builtins
 
-    plan = wanted.applied(draw_plan(seed, wanted.transport))
+    plan = overrides.apply(draw_plan(seed, overrides.transport))
     if output == "json":
         print_json({"plan": plan_to_builtins(plan)})
         return OK

@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from skerry.cli.common import Target, call, print_json, print_table, shown, target_options
+from skerry.cli.common import Target, call, print_json, print_table, escape_controls, target_options
 from skerry.errors import FAILED, OK
 
 
@@ -18,35 +18,35 @@ def status(target: Target) -> int:
     The cluster is healthy, degraded (it accepts writes but has alerts, such as a replica or node that is down) or
     unavailable (it accepts no writes). Exits 1 when it is unavailable.
     """
-    answer = call(target, lambda client: client.status())
+    response = call(target, lambda client: client.status())
     if target.output == "json":
-        print_json(answer)
+        print_json(response)
     else:
-        print(answer["summary"])
-        for alert in answer["alerts"]:
-            print(f"alert: {shown(alert)}")
-        for warning in answer.get("warnings", ()):
-            print(f"warning: {shown(warning)}")
+        print(response["summary"])
+        for alert in response["alerts"]:
+            print(f"alert: {escape_controls(alert)}")
+        for warning in response.get("warnings", ()):
+            print(f"warning: {escape_controls(warning)}")
         print()
         columns = (
             "id", "role", "term", "commit_index", "applied_index", "digest", "state", "election_timeout_ms", "program",
         )  # fmt: skip
         print_table(
             ("replica", *columns[1:-1], "version"),
-            [[known.get(c) for c in columns] for known in map(_known, answer["replicas"])],
+            [[row.get(c) for c in columns] for row in map(_replica_row, response["replicas"])],
         )
         print()
         print_table(
             ("node", "state", "owner", "session", "isolation"),
             [
                 [n["id"], _node_state(n), n.get("owner"), n.get("session"), _isolation(n.get("isolation") or {})]
-                for n in answer["nodes"]
+                for n in response["nodes"]
             ],
         )
-    return OK if answer["available"] else FAILED
+    return OK if response["available"] else FAILED
 
 
-def _known(row: dict[str, Any]) -> dict[str, Any]:
+def _replica_row(row: dict[str, Any]) -> dict[str, Any]:
     """Return a replica's row, reduced to ID and role if the replica is unreachable."""
     return {"id": row["id"], "role": row["role"]} if row["role"] == "unreachable" else row
 

@@ -43,8 +43,8 @@ def check(directory: Path, output: str, verbose: bool) -> int:
         return OK if result.ok else FAILED
     print(f"{result.events} events of {directory}")
     print_findings(result.invariants, verbose=verbose)
-    for why in result.weak:
-        print(f"weak: {why}")
+    for reason in result.weak:
+        print(f"weak: {reason}")
     problem = "an invariant is violated" if result.violated else "the trace has no cluster activity to check"
     print("every invariant that could be checked holds" if result.ok else f"NOT ok: {problem}")
     return OK if result.ok else FAILED

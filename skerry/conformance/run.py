@@ -11,8 +11,8 @@ import numpy as np
 from raft.errors import SkerryError
 from scheduler.dimensions import RESOURCES
 from scheduler.engine import between, filters, scores
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.groups import Crowd, passing
+from scheduler.engine.drafts import Planner
+from scheduler.engine.groups import WorkloadIndex, combined_mask
 from scheduler.engine.normal import SCALE
 from scheduler.errors import JobFileError
 from scheduler.state.views import request_for
@@ -102,11 +102,11 @@ def _slots(case: Case, cluster: Cluster) -> list[int]:
 
 
 def _filter(case: Case, cluster: Cluster) -> tuple[Any, Any]:
-    world = cluster.state.world()
+    world = cluster.state.cluster_view()
     request = request_for(cluster.incoming, world.resources)
-    results = filters.of_nodes(world, request, world.used)
-    results += [passing(sieves, len(world)) for sieves in filters.between_workloads(world, request)]
-    passes = dict(zip(filters.filters_of(request), results, strict=True))
+    results = filters.node_masks(world, request, world.used)
+    results += [combined_mask(sieves, len(world)) for sieves in filters.workload_filters(world, request)]
+    passes = dict(zip(filters.filter_names(request), results, strict=True))
     names = [*FILTERS[case.plugin], *(request.extended if case.plugin == "noderesources.fit" else ())]
     expected, got = [], []
     for slot, row in zip(_slots(case, cluster), case.expect, strict=True):
@@ -120,12 +120,14 @@ def _filter(case: Case, cluster: Cluster) -> tuple[Any, Any]:
 
 
 def _score(case: Case, cluster: Cluster) -> tuple[Any, Any]:
-    world = cluster.state.world()
-    request, nodes = request_for(cluster.incoming, world.resources), filters.ground(world)
+    world = cluster.state.cluster_view()
+    request, nodes = request_for(cluster.incoming, world.resources), filters.node_metadata(world)
     parts = {
         "untainted": scores.untainted(world, request),
-        **between.of_nodes(nodes, request, scores.UNIT),
-        **between.of_workloads(nodes, request, world.crowd or Crowd(), np.arange(len(world)) < len(case.nodes), SCALE),
+        **between.node_preference_scores(nodes, request, scores.UNIT),
+        **between.workload_preference_scores(
+            nodes, request, world.workloads or WorkloadIndex(), np.arange(len(world)) < len(case.nodes), SCALE
+        ),
     }
     part = parts.get(SCORES[case.plugin], np.zeros(len(world), dtype=np.int64))
 
@@ -152,9 +154,9 @@ def _preempt(case: Case, cluster: Cluster) -> tuple[Any, Any]:
 
 def _plan(cluster: Cluster, slots: Sequence[int]) -> tuple[str | None, list[str]]:
     """Run the planner with only these nodes connected. Return the node on which it preempts, and the victims."""
-    names = cluster.state.world().names
+    names = cluster.state.cluster_view().names
     absent = [name for slot, name in enumerate(names) if slot not in slots]
-    for placement in Drafter(cluster.state).draft(NOW_MS, absent=absent).placements:
+    for placement in Planner(cluster.state).plan(NOW_MS, absent=absent).placements:
         if placement.victims:
             victims = sorted(cluster.pods[allocation] for allocation, _ in placement.victims)
             return cluster.names[names.index(placement.node)], victims

@@ -17,7 +17,7 @@ from scheduler.dimensions import STORAGE
 from scheduler.jobfile import resolve_object
 from scheduler.jobspec import PREFERRED, REQUIRED
 from scheduler.model import Capacity, NodeState, ResolvedJob, Taint, TaintEffect
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.jobs import JobRecord
 from skerry.conformance.schema import Affinity, Case, Pod, PodTerm
 
@@ -70,7 +70,7 @@ class Cluster:
     """
 
     def __init__(self, case: Case) -> None:
-        self.state = State()
+        self.state = FSM()
         nodes = [*case.nodes, *case.infeasible_nodes]
         self.names = [node.name for node in nodes]
         for slot, node in enumerate(nodes):
@@ -89,7 +89,7 @@ class Cluster:
                 record = self._submit(job(f"existing-{number}", pod))
                 started = len(starts) if pod.start_time_ns is None else starts.index(pod.start_time_ns)
                 # Not a plan: cases put pods on nodes where a plan would be rejected, such as full ones.
-                self.state.books.place(
+                self.state.store.place(
                     record, 0, self.names.index(pod.node_name), index=self.state.index, time_ms=started
                 )
                 self.pods[record.allocation(0)] = pod.name
@@ -97,7 +97,7 @@ class Cluster:
 
     def _submit(self, spec: ResolvedJob) -> JobRecord:
         self._apply(commands.SubmitJob(spec, "submit", -1, NOW_MS))
-        return self.state.books.jobs.by_id[f"{spec.workload.namespace}/{spec.workload.job}"]
+        return self.state.store.jobs.by_id[f"{spec.workload.namespace}/{spec.workload.job}"]
 
     def _apply(self, command: commands.Command) -> None:
         result = self.state.apply(self.state.index + 1, 1, commands.encode(command, commands.RULES))

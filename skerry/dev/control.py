@@ -17,7 +17,7 @@ from skerry.errors import DevError
 
 SOCKET = "control.sock"
 LINE_BYTES_MAX = 64 << 10
-ANSWER_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 
 Handler = Callable[[str, str], Awaitable[dict[str, Any]]]
 
@@ -57,14 +57,14 @@ class ControlServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while line := await reader.readline():
-                writer.write(json.dumps(await self._answer(line)).encode() + b"\n")
+                writer.write(json.dumps(await self._respond(line)).encode() + b"\n")
                 await writer.drain()
         except (ConnectionError, ValueError):
             pass  # the client disconnected, or sent an oversized line
         finally:
             writer.close()
 
-    async def _answer(self, line: bytes) -> dict[str, Any]:
+    async def _respond(self, line: bytes) -> dict[str, Any]:
         try:
             request = json.loads(line)
             op, name = str(request["op"]), str(request.get("name", ""))
@@ -84,47 +84,47 @@ class DevControl:
 
     async def kill(self, name: str) -> None:
         """Send SIGKILL to a process and wait for it to exit."""
-        await self.ask("kill", name)
+        await self.request("kill", name)
 
     async def start(self, name: str) -> None:
         """Start a process that is not running."""
-        await self.ask("start", name)
+        await self.request("start", name)
 
     async def pause(self, name: str) -> None:
         """Send SIGSTOP to a process."""
-        await self.ask("pause", name)
+        await self.request("pause", name)
 
     async def resume(self, name: str) -> bool:
         """Send SIGCONT to a process, and return whether it was paused."""
-        return bool((await self.ask("resume", name)).get("was_paused"))
+        return bool((await self.request("resume", name)).get("was_paused"))
 
     async def pids(self) -> dict[str, int]:
         """Return the PIDs of the running processes, by name."""
-        found: dict[str, int] = (await self.ask("pids"))["pids"]
+        found: dict[str, int] = (await self.request("pids"))["pids"]
         return found
 
     async def stop(self) -> list[str]:
         """Start shutting the cluster down, and return the manually started processes, which keep running."""
-        others: list[str] = (await self.ask("stop")).get("others", [])  # missing from older supervisors
+        others: list[str] = (await self.request("stop")).get("others", [])  # missing from older supervisors
         return others
 
-    async def ask(self, op: str, name: str = "") -> dict[str, Any]:
+    async def request(self, op: str, name: str = "") -> dict[str, Any]:
         """Send one request and return the response.
 
         Raises:
             DevError: The supervisor is unreachable or rejected the request.
         """
         try:
-            async with asyncio.timeout(ANSWER_S):
-                answer = await self._exchange({"op": op, "name": name})
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                response = await self._exchange({"op": op, "name": name})
         except (OSError, TimeoutError, ValueError) as error:
             raise DevError(
                 f"the cluster of {self._directory} does not respond: {error or 'timed out'}",
                 hint="is `skerry dev` running there?",
             ) from None
-        if not answer.pop("ok", False):
-            raise DevError(answer.get("error", "refused"), hint=answer.get("hint", ""))
-        return answer
+        if not response.pop("ok", False):
+            raise DevError(response.get("error", "refused"), hint=response.get("hint", ""))
+        return response
 
     async def _exchange(self, request: dict[str, Any]) -> dict[str, Any]:
         descriptor = os.open(self._directory, os.O_PATH | os.O_DIRECTORY)
@@ -135,7 +135,7 @@ class DevControl:
             os.close(descriptor)
         try:
             writer.write(json.dumps(request).encode() + b"\n")
-            answer: dict[str, Any] = json.loads(await reader.readline())
-            return answer
+            response: dict[str, Any] = json.loads(await reader.readline())
+            return response
         finally:
             writer.close()

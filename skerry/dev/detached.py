@@ -24,11 +24,11 @@ LOCK = "dev.lock"
 START_S = 120.0
 STOP_S = 60.0
 POLL_S = 0.1
-OTHER_MARKS = ("ready:", "  ", "for other", "try:", "{", "error:", "hint:")
+NON_PROGRESS_PREFIXES = ("ready:", "  ", "for other", "try:", "{", "error:", "hint:")
 """Prefixes of the supervisor's output lines that are not progress messages."""
 
 
-def facts_of(directory: Path) -> dict[str, Any] | None:
+def read_cluster_info(directory: Path) -> dict[str, Any] | None:
     """Return the content of ``dev.json`` if a cluster is running in `directory`, otherwise None.
 
     A file left by a killed supervisor is ignored, because its lock is no longer held.
@@ -38,12 +38,12 @@ def facts_of(directory: Path) -> dict[str, Any] | None:
     """
     file = directory / "dev.json"
     try:
-        facts: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
+        info: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError) as error:
         raise DevError(f"{file} cannot be read: {error}", hint="is it a `skerry dev` directory?") from None
-    return facts if lock_is_held(directory) else None
+    return info if lock_is_held(directory) else None
 
 
 def lock_is_held(directory: Path) -> bool:
@@ -61,13 +61,13 @@ def lock_is_held(directory: Path) -> bool:
     return False
 
 
-def start_detached(directory: Path, arguments: Sequence[str], say: Callable[[str], None]) -> dict[str, Any]:
+def start_detached(directory: Path, arguments: Sequence[str], on_progress: Callable[[str], None]) -> dict[str, Any]:
     """Run ``skerry dev`` in the background, and return its ``dev.json`` once it is ready.
 
     Raises:
         DevError: A cluster is already running, or the new one exited or was not ready in time.
     """
-    if facts_of(directory):
+    if read_cluster_info(directory):
         raise DevError(
             f"a cluster is already running in {directory}", hint=f"stop it with `skerry dev stop --dir {directory}`"
         )
@@ -79,16 +79,16 @@ def start_detached(directory: Path, arguments: Sequence[str], say: Callable[[str
             [sys.executable, "-m", "skerry", "dev", "--dir", str(directory), *arguments],
             stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
         )  # fmt: skip
-    deadline, shown = time.monotonic() + START_S, 0
+    deadline, lines_shown = time.monotonic() + START_S, 0
     try:
         while time.monotonic() < deadline:
-            shown = _show_progress(log_file, shown, say)
-            if facts := facts_of(directory):
-                return facts
+            lines_shown = _show_progress(log_file, lines_shown, on_progress)
+            if info := read_cluster_info(directory):
+                return info
             if child.poll() is not None:
-                words = log_file.read_text(encoding="utf-8", errors="replace").strip()
-                why, hint = _reason(words)
-                raise DevError(f"the cluster did not start: {why}", hint=hint or f"logs: {directory / 'logs'}")
+                output = log_file.read_text(encoding="utf-8", errors="replace").strip()
+                message, hint = _parse_error(output)
+                raise DevError(f"the cluster did not start: {message}", hint=hint or f"logs: {directory / 'logs'}")
             time.sleep(POLL_S)
     except KeyboardInterrupt:
         child.terminate()
@@ -98,17 +98,17 @@ def start_detached(directory: Path, arguments: Sequence[str], say: Callable[[str
     raise DevError(f"the cluster was not ready within {START_S:g} s", hint=f"see {log_file} and {directory / 'logs'}")
 
 
-def _reason(words: str) -> tuple[str, str]:
+def _parse_error(output: str) -> tuple[str, str]:
     """Extract the final error's message and hint from the supervisor's output, or else return the whole output."""
-    found = re.search(r"^error: (.*) \[\S+\](?:\nhint: (.*))?\Z", words, re.DOTALL | re.MULTILINE)
-    return (found[1], found[2] or "") if found else (words, "")
+    found = re.search(r"^error: (.*) \[\S+\](?:\nhint: (.*))?\Z", output, re.DOTALL | re.MULTILINE)
+    return (found[1], found[2] or "") if found else (output, "")
 
 
-def _show_progress(log_file: Path, shown: int, say: Callable[[str], None]) -> int:
+def _show_progress(log_file: Path, lines_shown: int, on_progress: Callable[[str], None]) -> int:
     lines = log_file.read_text(encoding="utf-8", errors="replace").splitlines()
-    for line in lines[shown:]:
-        if not line.startswith(OTHER_MARKS):
-            say(line)
+    for line in lines[lines_shown:]:
+        if not line.startswith(NON_PROGRESS_PREFIXES):
+            on_progress(line)
     return len(lines)
 
 
@@ -120,12 +120,12 @@ def stop_detached(directory: Path) -> list[str]:
     Raises:
         DevError: No cluster is running, or it did not stop in time.
     """
-    facts = facts_of(directory)
-    if facts is None:
+    info = read_cluster_info(directory)
+    if info is None:
         if asyncio.run(_stop_orphans(sorted(directory.glob("*/")))):
             return []
         raise DevError(f"no cluster runs in {directory}", hint="it has stopped, or --dir names another directory")
-    pid = facts["supervisor"]
+    pid = info["supervisor"]
     pidfd = os.pidfd_open(pid)
     try:
         others = asyncio.run(DevControl(directory).stop())

@@ -60,7 +60,7 @@ class Link(Struct, frozen=True):
         return f"{self.source}~{self.target}"
 
 
-class Plan(Struct, frozen=True):
+class ClusterLayout(Struct, frozen=True):
     """The names, ports and node sizes of a development cluster."""
 
     cluster: str
@@ -92,7 +92,7 @@ class Plan(Struct, frozen=True):
         return ["proxy", *(r.id for r in self.replicas), *self.agents]
 
 
-def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> Plan:
+def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int) -> ClusterLayout:
     """Choose names and free ports for a new cluster.
 
     Raises:
@@ -104,7 +104,7 @@ def make_plan(replicas: int, agents: int, cpu_millicores: int, memory_bytes: int
     agent_ids = tuple(f"a{i}" for i in range(1, agents + 1))
     sources = [*(member.id for member in members), *agent_ids]
     pairs = [(source, member.id) for source in sources for member in members if source != member.id]
-    return Plan(
+    return ClusterLayout(
         cluster=f"dev-{secrets.token_hex(3)}",
         replicas=members,
         agents=agent_ids,
@@ -143,7 +143,7 @@ def port_is_free(port: int) -> bool:
 
 def load_or_make_plan(
     directory: Path, replicas: int | None, agents: int | None, cpu_millicores: int | None, memory_bytes: int | None
-) -> Plan:
+) -> ClusterLayout:
     """Load the layout saved in `directory`, or create one. None selects the saved or default value.
 
     Node capacity may change between runs. The numbers of replicas and agents may not.
@@ -165,7 +165,7 @@ def load_or_make_plan(
         write_plan(directory, plan)
         return plan
     try:
-        plan = msgspec.json.decode(file.read_bytes(), type=Plan)
+        plan = msgspec.json.decode(file.read_bytes(), type=ClusterLayout)
     except msgspec.MsgspecError as error:
         raise DevError(f"{file} is corrupt: {error}", hint="remove the directory to start over") from None
     if replicas not in (None, len(plan.replicas)) or agents not in (None, len(plan.agents)):
@@ -180,19 +180,19 @@ def load_or_make_plan(
     )
 
 
-def write_plan(directory: Path, plan: Plan) -> None:
+def write_plan(directory: Path, plan: ClusterLayout) -> None:
     """Save the layout for the next start."""
     write_private(directory / "plan.json", json.dumps(msgspec.to_builtins(plan), indent=1))
 
 
-def taken_ports(plan: Plan) -> list[int]:
+def taken_ports(plan: ClusterLayout) -> list[int]:
     """Return the layout's ports that are already in use."""
     ports = [p for r in plan.replicas for p in (r.links_port, r.api_port)]
     ports += [link.port for link in plan.links] + [plan.chaos_port]
     return [port for port in ports if not port_is_free(port)]
 
 
-def write_files(directory: Path, plan: Plan, extra: dict[str, str]) -> None:
+def write_files(directory: Path, plan: ClusterLayout, extra: dict[str, str]) -> None:
     """Write the layout, credentials and each process's configuration file. Existing credentials are kept.
 
     Args:
@@ -206,10 +206,11 @@ def write_files(directory: Path, plan: Plan, extra: dict[str, str]) -> None:
         (directory / sub).mkdir(exist_ok=True)
     for member in plan.replicas:
         write_config(
-            directory / f"{member.id}.toml", _replica_settings(directory, plan, member) | _own(extra, member.id)
+            directory / f"{member.id}.toml",
+            _replica_settings(directory, plan, member) | _settings_for(extra, member.id),
         )
     for agent in plan.agents:
-        write_config(directory / f"{agent}.toml", _agent_settings(directory, plan, agent) | _own(extra, agent))
+        write_config(directory / f"{agent}.toml", _agent_settings(directory, plan, agent) | _settings_for(extra, agent))
     links_ports = {r.id: r.links_port for r in plan.replicas}
     proxies = [
         {"name": link.name, "listen": f"{HOST}:{link.port}", "upstream": f"{HOST}:{links_ports[link.target]}"}
@@ -218,13 +219,13 @@ def write_files(directory: Path, plan: Plan, extra: dict[str, str]) -> None:
     write_private(directory / "proxy.json", json.dumps(proxies, indent=1))
 
 
-def _own(extra: dict[str, str], process: str) -> dict[str, str]:
+def _settings_for(extra: dict[str, str], process: str) -> dict[str, str]:
     """Select the extra settings for one process. Its own override those for all processes."""
     own = {key.partition(":")[2]: value for key, value in extra.items() if key.startswith(f"{process}:")}
     return {key: value for key, value in extra.items() if ":" not in key} | own
 
 
-def _common_settings(directory: Path, plan: Plan) -> dict[str, Any]:
+def _common_settings(directory: Path, plan: ClusterLayout) -> dict[str, Any]:
     return {
         "cluster.name": plan.cluster,
         "security.link_token_file": str(directory / "link-token"),
@@ -233,7 +234,7 @@ def _common_settings(directory: Path, plan: Plan) -> dict[str, Any]:
     }
 
 
-def _replica_settings(directory: Path, plan: Plan, member: Replica) -> dict[str, Any]:
+def _replica_settings(directory: Path, plan: ClusterLayout, member: Replica) -> dict[str, Any]:
     return _common_settings(directory, plan) | {
         "replica.id": member.id,
         "replica.data_dir": str(directory / member.id),
@@ -245,7 +246,7 @@ def _replica_settings(directory: Path, plan: Plan, member: Replica) -> dict[str,
     }
 
 
-def _agent_settings(directory: Path, plan: Plan, agent: str) -> dict[str, Any]:
+def _agent_settings(directory: Path, plan: ClusterLayout, agent: str) -> dict[str, Any]:
     return _common_settings(directory, plan) | {
         "agent.id": agent,
         "agent.data_dir": str(directory / agent),

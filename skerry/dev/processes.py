@@ -61,7 +61,7 @@ class Child:
             self._pidfd = os.pidfd_open(self._process.pid)
         self.paused = False
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Send a signal through the pidfd, if the process is running."""
         if self.running and self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
@@ -72,24 +72,24 @@ class Child:
         assert self._process is not None, "wait() follows start()"
         return await self._process.wait()
 
-    async def end(self, grace_s: float) -> None:
+    async def terminate(self, grace_s: float) -> None:
         """Send SIGTERM, then SIGKILL after `grace_s`."""
         if not self.running:
             return
-        self.send(signal.SIGCONT)
-        self.send(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)
+        self.send_signal(signal.SIGTERM)
         try:
             async with asyncio.timeout(grace_s):
                 await self.wait()
         except TimeoutError:
-            self.send(signal.SIGKILL)
+            self.send_signal(signal.SIGKILL)
             await self.wait()
 
     def close(self) -> None:
         """Release the pidfd."""
         self._close_pidfd()
 
-    def last_words(self, lines: int = 12) -> str:
+    def log_tail(self, lines: int = 12) -> str:
         """Return the last lines logged since the most recent start."""
         try:
             text = self._log.read_bytes()[self._log_start :].decode(errors="replace")

@@ -16,7 +16,7 @@ from scheduler.roster import UNREACHABLE
 from skerry.client import Client
 from skerry.dev.control import SOCKET, ControlServer
 from skerry.dev.detached import LOCK, stop_sandboxer
-from skerry.dev.layout import HOST, Plan, taken_ports, write_files, write_private
+from skerry.dev.layout import HOST, ClusterLayout, taken_ports, write_files, write_private
 from skerry.dev.processes import Child
 from skerry.errors import ApiError, DevError, Unreachable
 
@@ -25,7 +25,7 @@ POLL_S = 0.1
 AGENT_GRACE_S = 15.0
 GRACE_S = 5.0
 
-Say = Callable[[str], None]
+OnProgress = Callable[[str], None]
 
 
 class Supervisor:
@@ -42,15 +42,15 @@ class Supervisor:
     def __init__(
         self,
         directory: Path,
-        plan: Plan,
+        plan: ClusterLayout,
         settings: dict[str, str],
-        say: Say,
+        on_progress: OnProgress,
         breaks: dict[str, list[str]] | None = None,
     ) -> None:
         self._directory = directory
         self._plan = plan
         self._settings = settings
-        self._say = say
+        self._on_progress = on_progress
         self._breaks = breaks or {}
         self._children = {name: self._child(name) for name in plan.process_names()}
         self._control = ControlServer(directory, self._handle)
@@ -93,9 +93,9 @@ class Supervisor:
             await self._start_all()
             if self._stopping.is_set():
                 return
-            facts = self._facts()
-            write_private(self._directory / "dev.json", json.dumps(facts, indent=1))
-            ready(facts)
+            info = self._cluster_info()
+            write_private(self._directory / "dev.json", json.dumps(info, indent=1))
+            ready(info)
             await self._stopping.wait()
         finally:
             await self._stop_all()
@@ -117,25 +117,25 @@ class Supervisor:
 
     async def _start_all(self) -> None:
         for role, names in self._breaks.items():
-            self._say(f"WARNING: every {role} is DELIBERATELY BROKEN: {', '.join(names)}")
+            self._on_progress(f"WARNING: every {role} is DELIBERATELY BROKEN: {', '.join(names)}")
         await self._control.start()
         await self._children["proxy"].start()
-        await self._until_chaos_api()
+        await self._wait_for_chaos_api()
         for replica in self._plan.replicas:
             await self._children[replica.id].start()
-        self._say(f"{len(self._plan.replicas)} replicas started; waiting for a leader")
-        leader = await self._until(self._leader, "no leader was elected")
+        self._on_progress(f"{len(self._plan.replicas)} replicas started; waiting for a leader")
+        leader = await self._wait_for(self._leader, "no leader was elected")
         if self._stopping.is_set():
             return
-        self._say(f"{leader} is the leader")
+        self._on_progress(f"{leader} is the leader")
         for agent in self._plan.agents:
             await self._children[agent].start()
         if self._plan.agents:
-            self._say(f"{len(self._plan.agents)} agents started; waiting for them to register")
-            await self._until(self._nodes_ready, "not all nodes registered")
-        await self._name_outsiders()
+            self._on_progress(f"{len(self._plan.agents)} agents started; waiting for them to register")
+            await self._wait_for(self._nodes_ready, "not all nodes registered")
+        await self._report_non_members()
 
-    async def _until_chaos_api(self) -> None:
+    async def _wait_for_chaos_api(self) -> None:
         async def listens() -> bool:
             try:
                 _, writer = await asyncio.open_connection(HOST, self._plan.chaos_port)
@@ -144,15 +144,15 @@ class Supervisor:
             writer.close()
             return True
 
-        await self._until(listens, "the chaos proxy did not start")
+        await self._wait_for(listens, "the chaos proxy did not start")
 
-    async def _until(self, ask: Callable[[], Any], failure: str) -> Any:
+    async def _wait_for(self, probe: Callable[[], Any], failure: str) -> Any:
         """Poll `probe` until it returns a true value. Raises DevError if a child exits or the timeout expires."""
         try:
             async with asyncio.timeout(READY_S):
                 while not self._stopping.is_set():
-                    if answer := await ask():
-                        return answer
+                    if result := await probe():
+                        return result
                     self._check_children(failure)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
@@ -163,9 +163,9 @@ class Supervisor:
 
     def _check_children(self, failure: str) -> None:
         for child in self._children.values():
-            if child.returncode is not None and f"code={Removed.code}" not in child.last_words():
+            if child.returncode is not None and f"code={Removed.code}" not in child.log_tail():
                 raise DevError(
-                    f"{failure}: {child.name} exited with code {child.returncode}:\n{child.last_words()}",
+                    f"{failure}: {child.name} exited with code {child.returncode}:\n{child.log_tail()}",
                     hint=f"its log is {self._directory / 'logs' / (child.name + '.log')}",
                 )
 
@@ -176,33 +176,33 @@ class Supervisor:
     async def _nodes_ready(self) -> bool:
         nodes = (await self._status()).get("nodes", ())
         # drained nodes count too
-        there = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
-        return all(agent in there for agent in self._plan.agents)
+        registered = [node["id"] for node in nodes if node["state"] != "lost" and node.get("session")]
+        return all(agent in registered for agent in self._plan.agents)
 
     async def _status(self) -> dict[str, Any]:
-        return await self._ask(Client.status)
+        return await self._query(Client.status)
 
-    async def _ask(self, question: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+    async def _query(self, method: Callable[[Client], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
         """Call the API, returning {} on failure."""
         token = (self._directory / "token").read_text(encoding="utf-8").strip()
         try:
             async with Client(list(self._plan.apis().values()), token=token, timeout_s=2.0) as client:
-                return await question(client)
+                return await method(client)
         except (ApiError, Unreachable):
             return {}
 
-    async def _name_outsiders(self) -> None:
+    async def _report_non_members(self) -> None:
         """Report replicas that are not members, because they were removed or the cluster was restored without them."""
-        members = (await self._ask(Client.members)).get("members", ())
+        members = (await self._query(Client.members)).get("members", ())
         apis = {name: api.removeprefix("http://") for name, api in self._plan.apis().items()}
         inside = [member["id"] for member in members if member["id"] in apis]
         for name in [name for name in apis if inside and name not in inside]:
-            self._say(
+            self._on_progress(
                 f"{name} is not a member of the cluster; to rejoin, remove {self._directory / name} and start with "
                 f"--set {name}:replica.join={apis[inside[0]]} (its links then bypass the chaos proxy)"
             )
 
-    def _facts(self) -> dict[str, Any]:
+    def _cluster_info(self) -> dict[str, Any]:
         return {
             "v": 1,
             "ready": True,
@@ -226,7 +226,7 @@ class Supervisor:
         if op == "pids":
             return {"pids": self._pids()}
         if op == "stop":
-            others = await self._others()
+            others = await self._unsupervised()
             self._stopping.set()
             return {"others": others}
         if name not in self._children:
@@ -235,50 +235,50 @@ class Supervisor:
         was_paused = child.running and child.paused
         match op:
             case "kill":
-                child.send(signal.SIGKILL)
+                child.send_signal(signal.SIGKILL)
                 if child.running:
                     await child.wait()
             case "start":
                 await child.start()
-                self._note_pids()
+                self._save_pids()
             case "pause":
-                child.send(signal.SIGSTOP)
+                child.send_signal(signal.SIGSTOP)
                 child.paused = True
             case "resume":
-                child.send(signal.SIGCONT)
+                child.send_signal(signal.SIGCONT)
                 child.paused = False
             case _:
                 raise DevError(f"unknown operation {op!r}", hint="kill, start, pause, resume, pids or stop")
-        self._say(f"{op} {name}: {'pid ' + str(child.pid) if child.running else 'not running'}")
+        self._on_progress(f"{op} {name}: {'pid ' + str(child.pid) if child.running else 'not running'}")
         return {"pid": child.pid, "was_paused": was_paused}
 
-    async def _others(self) -> list[str]:
+    async def _unsupervised(self) -> list[str]:
         """Return the replicas and agents that were started manually."""
-        return [name for name in at_work(await self._status()) if name not in self._pids()]
+        return [name for name in running_ids(await self._status()) if name not in self._pids()]
 
-    def _note_pids(self) -> None:
+    def _save_pids(self) -> None:
         if (self._directory / "dev.json").exists():
-            write_private(self._directory / "dev.json", json.dumps(self._facts(), indent=1))
+            write_private(self._directory / "dev.json", json.dumps(self._cluster_info(), indent=1))
 
     # --- stopping -----------------------------------------------------------------------------
 
     async def _stop_all(self) -> None:
         """Stop the agents first, so that they can still report their stopped workloads, then everything else."""
-        self._say("stopping: workloads and agents, then replicas")
+        self._on_progress("stopping: workloads and agents, then replicas")
         children = self._children
-        await asyncio.gather(*(children[name].end(AGENT_GRACE_S) for name in self._plan.agents))
+        await asyncio.gather(*(children[name].terminate(AGENT_GRACE_S) for name in self._plan.agents))
         for name in self._plan.agents:
             await stop_sandboxer(self._directory / name)
-        await asyncio.gather(*(children[replica.id].end(GRACE_S) for replica in self._plan.replicas))
-        await children["proxy"].end(GRACE_S)
+        await asyncio.gather(*(children[replica.id].terminate(GRACE_S) for replica in self._plan.replicas))
+        await children["proxy"].terminate(GRACE_S)
         for child in children.values():
             child.close()
         await self._control.close()
         (self._directory / "dev.json").unlink(missing_ok=True)
-        self._say("stopped")
+        self._on_progress("stopped")
 
 
-def at_work(status: dict[str, Any]) -> list[str]:
+def running_ids(status: dict[str, Any]) -> list[str]:
     """Return the IDs of the running replicas and agents in a status response."""
     replicas = [row["id"] for row in status.get("replicas", ()) if row["role"] != UNREACHABLE and row["state"] == "ok"]
     return replicas + [row["id"] for row in status.get("nodes", ()) if row.get("session")]

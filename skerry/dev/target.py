@@ -17,12 +17,12 @@ class DevCluster(DevControl):
         info: The content of its ``dev.json``.
     """
 
-    def __init__(self, facts: dict[str, Any]) -> None:
-        super().__init__(Path(facts["dir"]))
-        self.apis: dict[str, str] = facts["apis"]
-        self.chaos_api: str = facts["chaos_api"]
-        self.trace = Path(facts["trace"])
-        self.token = Path(facts["token_file"]).read_text(encoding="utf-8").strip()
+    def __init__(self, info: dict[str, Any]) -> None:
+        super().__init__(Path(info["dir"]))
+        self.apis: dict[str, str] = info["apis"]
+        self.chaos_api: str = info["chaos_api"]
+        self.trace = Path(info["trace"])
+        self.token = Path(info["token_file"]).read_text(encoding="utf-8").strip()
         self.chaos_token: str | None = self.token
 
     async def collect_trace(self) -> None:
@@ -84,21 +84,21 @@ async def find_apis(addresses: Sequence[str], token: str) -> dict[str, str]:
         UsageError: A replica's address is missing from `addresses`.
     """
 
-    async def ask(address: str) -> tuple[str, str, list[str]]:
+    async def identify(address: str) -> tuple[str, str, list[str]]:
         url = (address if "://" in address else f"http://{address}").rstrip("/")
         async with Client([url], token=token, timeout_s=10.0) as client:
             status = await client.status()
         return status["answered_by"], url, [row["id"] for row in status["replicas"]]
 
-    answers = await asyncio.gather(*(ask(address) for address in addresses), return_exceptions=True)
+    results = await asyncio.gather(*(identify(address) for address in addresses), return_exceptions=True)
     found: dict[str, str] = {}
     members: set[str] = set()
-    for address, answer in zip(addresses, answers, strict=True):
-        if isinstance(answer, BaseException):
-            if isinstance(answer, Unreachable):
+    for address, result in zip(addresses, results, strict=True):
+        if isinstance(result, BaseException):
+            if isinstance(result, Unreachable):
                 raise Unreachable(f"{address} does not respond", hint="heal the cluster first; every replica is needed")
-            raise answer
-        id, url, rows = answer
+            raise result
+        id, url, rows = result
         found[id] = url
         members.update(rows)
     if missing := sorted(members - set(found)):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 HEAD_BYTES = 1 << 16
 
 
-class Crossings:
+class Relays:
     """All relays between the members of one cluster.
 
     Args:

@@ -14,8 +14,8 @@ from typing import Any
 import msgspec
 
 from cluster.aiohttp_network import AiohttpNetwork
-from skerry.bench_cluster import FAILOVER_PATIENCE_S, NAMES, SETTLE_S, Strike, free_addresses, patiently
-from skerry.peers.crossings import Crossings
+from skerry.bench_cluster import FAILOVER_TIMEOUT_S, NAMES, SETTLE_S, LeaderFault, free_addresses, deadline
+from skerry.peers.crossings import Relays
 
 PACKAGES = {
     "etcd-server": "/usr/bin/etcd",
@@ -45,9 +45,9 @@ async def build_load(directory: Path) -> Path:
         env={**os.environ, "GO111MODULE": "off", "GOPATH": "/usr/share/gocode"},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
-    said = (await process.communicate())[0]
+    output = (await process.communicate())[0]
     if process.returncode:
-        raise RuntimeError(f"the etcd client does not compile: {said.decode(errors='replace')}")
+        raise RuntimeError(f"the etcd client does not compile: {output.decode(errors='replace')}")
     return program
 
 
@@ -62,7 +62,7 @@ class Etcd:
     """
 
     def __init__(
-        self, directory: Path, program: Path, *, timing: tuple[int, int] | None = None, crossings: bool = False
+        self, directory: Path, program: Path, *, timing: tuple[int, int] | None = None, relayed: bool = False
     ) -> None:
         addresses = free_addresses(2 * len(NAMES))
         self._directory = directory
@@ -71,13 +71,13 @@ class Etcd:
         self._clients = dict(zip(NAMES, addresses, strict=False))
         self._peers = dict(zip(NAMES, addresses[len(NAMES) :], strict=True))
         self._advertised = dict(self._peers)
-        self._crossings = Crossings(_caller) if crossings else None
+        self._relays = Relays(_caller) if relayed else None
         self._members: dict[str, asyncio.subprocess.Process] = {}
         self._ids: dict[str, str] = {}
 
     async def __aenter__(self) -> Etcd:
-        if self._crossings is not None:
-            self._advertised = {name: await self._crossings.open(name, each) for name, each in self._peers.items()}
+        if self._relays is not None:
+            self._advertised = {name: await self._relays.open(name, each) for name, each in self._peers.items()}
         for name in NAMES:
             await self._start(name)
         return self
@@ -87,8 +87,8 @@ class Etcd:
             if member.returncode is None:
                 member.kill()
             await member.wait()
-        if self._crossings is not None:
-            await self._crossings.close()
+        if self._relays is not None:
+            await self._relays.close()
         await asyncio.to_thread(shutil.rmtree, self._directory)
 
     @property
@@ -106,7 +106,7 @@ class Etcd:
         A member that has exited is restarted: another connection may have taken its port for a moment.
         """
         async with (
-            patiently("one leader whom all members of etcd follow"),
+            deadline("one leader whom all members of etcd follow"),
             AiohttpNetwork().client(reuse=False) as client,
         ):
             while True:
@@ -136,7 +136,7 @@ class Etcd:
         figures: dict[str, float] = json.loads(answer)
         return figures
 
-    async def failover_ms(self, strike: Strike) -> float:
+    async def failover_ms(self, fault: LeaderFault) -> float:
         """Take down the leader, return the time until another member acknowledges a write, and restore the cluster."""
         leader = await self.leader()
         survivors = ",".join(address for name, address in self._clients.items() if name != leader)
@@ -150,28 +150,28 @@ class Etcd:
             probe.stdin.write(b"warm\n")  # connections are open, as those of clients in use
             await probe.stdout.readline()
             await asyncio.sleep(SETTLE_S)
-            struck = perf_counter()
-            self._strike(leader, strike)
+            injected = perf_counter()
+            self._inject(leader, fault)
             probe.stdin.write(b"strike\n")
-            async with asyncio.timeout(FAILOVER_PATIENCE_S):
+            async with asyncio.timeout(FAILOVER_TIMEOUT_S):
                 await probe.stdout.readline()
-            taken_ms = (perf_counter() - struck) * 1e3
+            taken_ms = (perf_counter() - injected) * 1e3
         finally:
             probe.kill()
             await probe.wait()
-        if self._crossings is not None:
-            self._crossings.heal()
+        if self._relays is not None:
+            self._relays.heal()
         else:
             await self._members[leader].wait()
             await self._start(leader)
         return taken_ms
 
-    def _strike(self, name: str, strike: Strike) -> None:
-        if strike is Strike.CUT:
-            assert self._crossings is not None, "only members with relays between them can be cut off"
-            self._crossings.cut(name, *(each for each, member in self._ids.items() if member == name))
+    def _inject(self, name: str, fault: LeaderFault) -> None:
+        if fault is LeaderFault.CUT:
+            assert self._relays is not None, "only members with relays between them can be cut off"
+            self._relays.cut(name, *(each for each, member in self._ids.items() if member == name))
         else:
-            self._members[name].send_signal(signal.SIGKILL if strike is Strike.KILL else signal.SIGTERM)
+            self._members[name].send_signal(signal.SIGKILL if fault is LeaderFault.KILL else signal.SIGTERM)
 
     async def _start(self, name: str) -> None:
         timing = self._timing and [

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from skerry.bench_cluster import NAMES, LoadFailed, free_addresses, patiently
+from skerry.bench_cluster import NAMES, LoadFailed, free_addresses, deadline
 
 RELEASE = "0.3.17"
 
@@ -23,9 +23,9 @@ async def install(directory: Path) -> Path:
         "--target", str(place), f"pysyncobj=={RELEASE}",
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
-    said = (await process.communicate())[0]
+    output = (await process.communicate())[0]
     if process.returncode:
-        raise RuntimeError(f"PySyncObj cannot be installed: {said.decode(errors='replace').strip()[-500:]}")
+        raise RuntimeError(f"PySyncObj cannot be installed: {output.decode(errors='replace').strip()[-500:]}")
     return place
 
 
@@ -80,18 +80,18 @@ class PySyncObj:
         Raises:
             LoadFailed: some writes were never answered, so that fewer and fewer were outstanding.
         """
-        async with patiently("a load on PySyncObj"):
+        async with deadline("a load on PySyncObj"):
             while True:
                 for member in self._members.values():
-                    if (await self._ask(member, {"do": "status"}))["leads"]:
+                    if (await self._call(member, {"do": "status"}))["leads"]:
                         command = {"do": "load", "outstanding": outstanding, "seconds": seconds, "warm_s": warm_s}
-                        figures = await self._ask(member, command)
+                        figures = await self._call(member, command)
                         if figures["unanswered"]:
                             raise LoadFailed(f"PySyncObj never answered {figures['unanswered']} writes")
                         return figures
                 await asyncio.sleep(0.1)
 
-    async def _ask(self, member: asyncio.subprocess.Process, command: dict[str, Any]) -> dict[str, Any]:
+    async def _call(self, member: asyncio.subprocess.Process, command: dict[str, Any]) -> dict[str, Any]:
         assert member.stdin is not None, "its input is a pipe"
         assert member.stdout is not None, "its output is a pipe"
         member.stdin.write(json.dumps(command).encode() + b"\n")

@@ -18,7 +18,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated  # type: ignore[import-no
 
 KEYS = 10_000
 VALUE = "x" * 100
-PATIENCE_S = 5.0
+TIMEOUT_S = 5.0
 """A write may never complete, for example when the leader changes."""
 
 
@@ -68,7 +68,7 @@ def load(values: Values, outstanding: int, seconds: float, warm_s: float) -> dic
 
     for _ in range(outstanding):
         ask()
-    over.wait(warm_s + seconds + PATIENCE_S)
+    over.wait(warm_s + seconds + TIMEOUT_S)
     if running[0]:
         return {"unanswered": running[0]}
     taken.sort()

@@ -58,7 +58,7 @@ async def fill(replicas: list[Replica], allocations: int) -> None:
             assert entry is not None
             names = [f"default/j{number}.{ordinal}" for ordinal in range(first, min(first + PART, each))]
             placements = tuple(commands.Placement(name, 1, 1, node, entry.generation) for name in names)
-            epoch = replicas[0].state.books.shards.epoch
+            epoch = replicas[0].state.store.shards.epoch
             placed = await propose(commands.Plan(placements, "n1", "bench", 1, epoch))
             assert not placed.result.refused, placed.result.refused[:1]
             reports = tuple(

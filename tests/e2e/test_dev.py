@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from skerry.dev.layout import Plan, make_plan
+from skerry.dev.layout import ClusterLayout, make_plan
 from tests.support.dev_cluster import COMMAND_S, EXAMPLES, Cluster
 
 pytestmark = pytest.mark.root
@@ -201,7 +201,7 @@ def test_a_cluster_with_a_drained_node_starts_again(tmp_path):
 def test_stop_reports_a_manually_started_agent(tmp_path):
     cluster = Cluster(tmp_path / "c")
     cluster.start("--replicas", "1", "--agents", "0")
-    plan = msgspec.json.decode((cluster.directory / "plan.json").read_bytes(), type=Plan)
+    plan = msgspec.json.decode((cluster.directory / "plan.json").read_bytes(), type=ClusterLayout)
     settings = {
         "cluster.name": plan.cluster,
         "agent.replicas": f"127.0.0.1:{plan.replicas[0].links_port}",

@@ -43,11 +43,11 @@ def arm(step: str) -> None:
     if step == "intent-durable":
         runtime.Runtime._spawn = die  # type: ignore[method-assign]
     elif step == "group-made":
-        launcher.Launcher._plan = die  # type: ignore[method-assign]
+        launcher.Launcher._spawn_config = die  # type: ignore[method-assign]
     elif step == "forked":
-        launcher.Launcher._record = die  # type: ignore[method-assign]
+        launcher.Launcher._record_pids = die  # type: ignore[method-assign]
     elif step == "recorded":
-        process.Child.go = die  # type: ignore[method-assign]
+        process.Child.allow_exec = die  # type: ignore[method-assign]
     elif step == "executed":
         runtime.Runtime.dispatch = on_event(events.Executed)  # type: ignore[method-assign]
     elif step == "exit-seen":
@@ -57,8 +57,8 @@ def arm(step: str) -> None:
     elif step == "stop-ordered":
         runtime.Runtime._terminate = die  # type: ignore[method-assign]
     elif step == "kernel-cannot-tell":
-        exit_status.of_stranger = lambda *_: None
-        runtime.FOREIGN_STATUS_S_MAX = 0.2  # type: ignore[misc]
+        exit_status.adopted_wait_status = lambda *_: None
+        runtime.ADOPTED_STATUS_TIMEOUT_S = 0.2  # type: ignore[misc]
     else:
         raise SystemExit(f"no step {step!r}")
 

@@ -15,7 +15,7 @@ from agents.sandbox_client import SandboxClient, SandboxerOptions, WorkloadEvent
 from agents.sandboxer import users
 from agents.sandboxer.cgroups import detect
 from scheduler.model import Capacity, Limits, Workload
-from scheduler.session import NOTHING, Assignment
+from scheduler.session import NO_CAPACITY, Assignment
 
 DEADLINE_S = 30.0
 CLUSTER = "rig"
@@ -35,7 +35,7 @@ def assignment(
     network: str = "",
     ports: dict[int, int] | None = None,
     active_deadline_s: int = 0,
-    booked: Capacity = NOTHING,
+    booked: Capacity = NO_CAPACITY,
 ) -> Assignment:
     namespace, _, name = allocation.partition("/")
     limits = Limits(cpu, memory, pids)
@@ -55,7 +55,7 @@ def assignment(
         inner,
         active_deadline_s=active_deadline_s,
     )
-    return Assignment(allocation, epoch, attempt, workload, booked=booked)
+    return Assignment(allocation, epoch, attempt, workload, requests=booked)
 
 
 def cgroup_mounts() -> list[str]:
@@ -72,7 +72,7 @@ def trees(node: str) -> list[str]:
 def claims(node: str) -> list[Path]:
     """Claims on users that name the node."""
     name = f"{detect.tree_name(None, CLUSTER, node)} "
-    directory = Path(users.CLAIMS)
+    directory = Path(users.CLAIMS_DIRECTORY)
     return [path for path in directory.iterdir() if path.read_text().startswith(name)] if directory.exists() else []
 
 

@@ -17,9 +17,9 @@ from structlog.testing import capture_logs
 from agents import inventory, runner
 from agents.agent import Agent
 from agents.errors import DirectoryInUse, ForeignDirectory, NotAdmitted
-from agents.home import Home
+from agents.home import DataDir
 from agents.home_files import LockedDirectory
-from agents.reconcile import ENDED_KEPT
+from agents.reconcile import EXITED_RETAINED_MAX
 from agents.sandbox_client import SandboxerGone, SandboxerRefused, SandboxerUnavailable
 from agents.settings import AgentSettings
 from cluster.clock import SystemClock
@@ -69,7 +69,7 @@ class Running:
 
 @asynccontextmanager
 async def agent(settings: AgentSettings, sandboxer: MemorySandboxer, **options: Any) -> AsyncIterator[Running]:
-    home = Home.open(settings.directory, node=settings.node, cluster_name=settings.cluster)
+    home = DataDir.open(settings.directory, node=settings.node, cluster_name=settings.cluster)
     tracer = file_tracer(settings.node, settings.trace_directory, SystemClock(), incarnation="0badcafe")
     stop = asyncio.Event()
 
@@ -109,7 +109,7 @@ class FirstReplicaFirst:
 
 @pytest.fixture
 def in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.host.SystemDice", FirstReplicaFirst)
+    monkeypatch.setattr("cluster.host.SystemRng", FirstReplicaFirst)
 
 
 def assignment(allocation: str = ALLOCATION, epoch: int = 50, grace_s: int = 7) -> Assignment:
@@ -238,11 +238,11 @@ async def test_full_disk_taints_the_node_and_reconnects_to_the_same_replica(tmp_
 
 
 async def test_agent_switches_replica_when_heartbeats_are_not_confirmed(tmp_path, replica, other, in_order):
-    replica.confirms = other.confirms = False
+    replica.confirm = other.confirm = False
     async with agent(settings_for(tmp_path, replica, other), MemorySandboxer()):
         await replica.until(lambda: len(replica.hellos) >= 1)
         await other.until(lambda: len(other.hellos) >= 1)
-        other.confirms = True
+        other.confirm = True
         await other.until(lambda: len(other.beats) >= 20)
         assert other.connected
 
@@ -443,20 +443,20 @@ async def test_stop_workloads_on_exit_waits_only_briefly_for_an_unreachable_clus
 
 
 async def test_a_directory_in_use_or_of_another_node_or_cluster_is_refused(tmp_path):
-    home = Home.open(tmp_path, node="a1", cluster_name="test")
+    home = DataDir.open(tmp_path, node="a1", cluster_name="test")
     with pytest.raises(DirectoryInUse, match="another agent"):
-        Home.open(tmp_path, node="a1", cluster_name="test")
+        DataDir.open(tmp_path, node="a1", cluster_name="test")
     home.close()
     with pytest.raises(ForeignDirectory, match="node 'a1'"):
-        Home.open(tmp_path, node="a2", cluster_name="test")
+        DataDir.open(tmp_path, node="a2", cluster_name="test")
     with pytest.raises(ForeignDirectory, match="cluster 'test'"):
-        Home.open(tmp_path, node="a1", cluster_name="other")
+        DataDir.open(tmp_path, node="a1", cluster_name="other")
     (tmp_path / "agent.json").write_text('{"format":2,"node":"a1","cluster_name":"test","cluster_id":""}')
     with pytest.raises(ForeignDirectory, match="newer version"):
-        Home.open(tmp_path, node="a1", cluster_name="test")
+        DataDir.open(tmp_path, node="a1", cluster_name="test")
     (tmp_path / "agent.json").write_text("{")
     with pytest.raises(ForeignDirectory, match="corrupt"):
-        Home.open(tmp_path, node="a1", cluster_name="test")
+        DataDir.open(tmp_path, node="a1", cluster_name="test")
 
 
 async def test_trace_pairs_sends_with_receives_and_records_adoption(tmp_path, replica):
@@ -520,7 +520,7 @@ async def test_agent_exits_if_the_sandboxer_cannot_start(tmp_path, replica, monk
         raise SandboxerUnavailable("no cgroups here", hint="mount them")
 
     settings = settings_for(tmp_path, replica)
-    home = Home.open(settings.directory, node="a1", cluster_name="test")
+    home = DataDir.open(settings.directory, node="a1", cluster_name="test")
     tracer = file_tracer("a1", None, SystemClock(), incarnation="0badcafe")
     with pytest.raises(SandboxerUnavailable, match="no cgroups"):
         await asyncio.wait_for(Agent(settings, home, tracer, connect).run(asyncio.Event()), 10)
@@ -552,7 +552,7 @@ async def test_a_thousand_exits_are_all_committed_in_their_order(tmp_path, repli
         for n in range(1000):
             box.exit(f"default/many.{n}", 50 + n)
         await replica.until(lambda: sum(report.state == "exited" for report in replica.reports()) == 1000)
-        await replica.until(lambda: len(box.forgotten) == 1000 - ENDED_KEPT)
+        await replica.until(lambda: len(box.forgotten) == 1000 - EXITED_RETAINED_MAX)
     heard = {each.sequence: each for status in replica.statuses for each in status.reports}  # a slow answer: twice
     for n in (0, 999):
         states = [each.state for each in heard.values() if each.allocation == f"default/many.{n}"]
@@ -584,7 +584,7 @@ async def test_after_a_third_of_a_lease_without_confirmation_another_replica_is_
     tmp_path, replica, other, in_order
 ):
     replica.lease_ms = other.lease_ms = 900
-    replica.confirms = False
+    replica.confirm = False
     began = asyncio.get_running_loop().time()
     async with agent(settings_for(tmp_path, replica, other, confirm_timeout_s=0.0, heartbeat_s=5.0), MemorySandboxer()):
         await other.until(lambda: other.hellos)

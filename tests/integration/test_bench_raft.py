@@ -10,7 +10,7 @@ from cluster.aiohttp_network import AiohttpNetwork
 from cluster.streams import StreamLimits
 from raft.messages import COMMAND, NOOP, Entry
 from skerry import bench_raft
-from skerry.bench_cluster import Cluster, Strike
+from skerry.bench_cluster import Cluster, LeaderFault
 from skerry.bench_raft import ratio, run_bench
 from skerry.bench_table import markdown_table
 from skerry.bench_values import Values, write
@@ -18,7 +18,7 @@ from skerry.stream import open_stream
 
 
 async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_raft, "QUIET_PATIENCE_S", 0.0)
+    monkeypatch.setattr(bench_raft, "QUIET_TIMEOUT_S", 0.0)
     result = await run_bench(runs=1, seconds=0.3, outstanding=[16, 1], strikes=0)
     assert set(result) == {"environment", "runs", "peers", "results", "ratios"}
     for name in ("disk_p50_ms", "commits_per_s_1", "p99_ms_16", "loop_p99_ms_16", "stream_per_s_16", "reads_per_s_64"):
@@ -33,8 +33,8 @@ async def test_short_run_reports_every_figure(monkeypatch: pytest.MonkeyPatch) -
 
 
 async def test_cluster_recovers_from_each_leader_fault(tmp_path: Path) -> None:
-    async with Cluster(tmp_path, crossings=True) as cluster:
-        for strike in (Strike.CUT, Strike.STOP):
+    async with Cluster(tmp_path, relayed=True) as cluster:
+        for strike in (LeaderFault.CUT, LeaderFault.STOP):
             assert 0 < await cluster.failover_ms(strike) < 15_000
         await cluster.leader()
 

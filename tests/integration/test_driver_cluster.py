@@ -101,7 +101,7 @@ async def test_proposal_times_out_with_unknown_outcome() -> None:
 async def test_nothing_is_acknowledged_before_it_is_durable() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
-        followers = await cluster.in_step(leader)
+        followers = await cluster.replicating_followers(leader)
         for follower in followers:
             follower.disk.gate.clear()
             follower.sent.clear()
@@ -121,7 +121,7 @@ async def test_nothing_is_acknowledged_before_it_is_durable() -> None:
 async def test_writes_that_pile_up_become_one_frame() -> None:
     async with DriverCluster() as cluster:
         leader = await cluster.leader()
-        follower = (await cluster.in_step(leader))[0]
+        follower = (await cluster.replicating_followers(leader))[0]
         follower.disk.gate.clear()
         before, steps = follower.store.frames, follower.driver.counters.steps
         last = 0
@@ -354,7 +354,7 @@ async def test_leadership_transfer_under_load_loses_no_write() -> None:
         term = old.driver.core.term
         writes = [asyncio.ensure_future(old.driver.propose(b"%d" % number, timeout_s=5)) for number in range(200)]
         await asyncio.sleep(0)
-        successor = await old.driver.hand_over()
+        successor = await old.driver.transfer_leadership()
         assert successor != old.name
         new = cluster.replicas[successor]
         assert (new.driver.core.role, new.driver.core.term) == (Role.LEADER, term + 1)
@@ -373,9 +373,9 @@ async def test_leadership_transfer_to_named_voter() -> None:
         old = await cluster.leader()
         wanted = cluster.followers(old)[1]
         await cluster.until(lambda: wanted.driver.leader == old.name, "the follower to hear its leader")
-        assert await old.driver.hand_over(wanted.name) == wanted.name
+        assert await old.driver.transfer_leadership(wanted.name) == wanted.name
         with pytest.raises(NotLeader):
-            await old.driver.hand_over()
+            await old.driver.transfer_leadership()
 
 
 async def test_leader_continues_if_transfer_target_is_unreachable() -> None:
@@ -386,7 +386,7 @@ async def test_leader_continues_if_transfer_target_is_unreachable() -> None:
         cluster.isolate(wanted)
         started = asyncio.get_running_loop().time()
         with pytest.raises(NoSuccessor):
-            await leader.driver.hand_over(wanted)
+            await leader.driver.transfer_leadership(wanted)
         assert asyncio.get_running_loop().time() - started < 10 * T_S
         assert leader.driver.core.role is Role.LEADER
         await leader.driver.propose(b"y", timeout_s=5)

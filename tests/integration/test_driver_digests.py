@@ -10,7 +10,7 @@ import pytest
 from raft.effects import Role
 from raft.errors import StateDiverged
 from raft.messages import Entry
-from raft.status import Standing
+from raft.status import ConsistencyStatus
 from tests.support.driver_cluster import DriverCluster, Replica
 
 EVERY = 32
@@ -53,8 +53,8 @@ async def all_the_same(cluster: DriverCluster) -> None:
 
     def same() -> bool:
         states = [replica.machine.entries for replica in cluster.replicas.values()]
-        standings = [replica.driver.standing for replica in cluster.replicas.values()]
-        return all(each is Standing.OK for each in standings) and all(state == states[0] for state in states)
+        standings = [replica.driver.consistency for replica in cluster.replicas.values()]
+        return all(each is ConsistencyStatus.OK for each in standings) and all(state == states[0] for state in states)
 
     await cluster.until(same, "one state everywhere")
 
@@ -66,7 +66,7 @@ async def test_replicas_compare_equal_digests_at_the_same_indexes() -> None:
         told = [digests(replica) for replica in cluster.replicas.values()]
         assert all(index % EVERY == 0 for index in told[0])
         assert told[0] == told[1] == told[2]
-        assert {replica.driver.standing for replica in cluster.replicas.values()} == {Standing.OK}
+        assert {replica.driver.consistency for replica in cluster.replicas.values()} == {ConsistencyStatus.OK}
 
 
 async def test_diverged_follower_refetches_state_from_leader() -> None:
@@ -76,13 +76,16 @@ async def test_diverged_follower_refetches_state_from_leader() -> None:
         wrong = cluster.followers(leader)[0]
         await cluster.until(lambda: wrong.driver.core.last_index >= 3, "the first entries")
         voted, last = wrong.store.store_id, wrong.driver.core.log.hash_at(3)
-        seen: list[Standing] = []
-        wrong.driver.on_standing.append(lambda: seen.append(wrong.driver.standing))
+        seen: list[ConsistencyStatus] = []
+        wrong.driver.on_consistency.append(lambda: seen.append(wrong.driver.consistency))
         await go_wrong(cluster, wrong)
         await write(cluster, EVERY)
         await cluster.until(lambda: wrong.machine.restored == 1, "the state to be fetched")
         await all_the_same(cluster)
-        assert [each for each in seen if each is not Standing.SPLIT] == [Standing.DIVERGED, Standing.OK]
+        assert [each for each in seen if each is not ConsistencyStatus.SPLIT] == [
+            ConsistencyStatus.DIVERGED,
+            ConsistencyStatus.OK,
+        ]
         assert (wrong.store.store_id, wrong.driver.core.log.hash_at(3)) == (voted, last), "log and vote stayed"
         assert [event["op"] for event in wrong.observer.of("disk") if "op" in event].count("state-refetch") == 1
         told = [
@@ -106,10 +109,10 @@ async def test_follower_acknowledges_entries_during_refetch() -> None:
         leader.machine.gate.clear()  # the snapshot that it will want is not written yet
         await go_wrong(cluster, wrong)
         await write(cluster, EVERY)
-        await cluster.until(lambda: wrong.driver.standing is Standing.DIVERGED, "the judgement")
+        await cluster.until(lambda: wrong.driver.consistency is ConsistencyStatus.DIVERGED, "the judgement")
         cluster.isolate(third.name)
         await leader.driver.propose(b"meanwhile", timeout_s=5)
-        assert wrong.driver.standing is Standing.DIVERGED
+        assert wrong.driver.consistency is ConsistencyStatus.DIVERGED
         assert b"meanwhile" not in wrong.machine.commands, "nothing is applied to a wrong state"
         cluster.heal()
         leader.machine.gate.set()
@@ -144,7 +147,9 @@ async def test_no_majority_halts_writes_and_is_traced() -> None:
         assert caught.value.outcome == "not-done"
         assert caught.value.retryable
         for replica in cluster.replicas.values():
-            await cluster.until(lambda replica=replica: replica.driver.standing is Standing.SPLIT, "everybody to know")  # type: ignore[misc]
+            await cluster.until(
+                lambda replica=replica: replica.driver.consistency is ConsistencyStatus.SPLIT, "everybody to know"
+            )  # type: ignore[misc]
         assert any("writes are halted" in event["text"] for event in leader.observer.of("note"))
         assert await leader.driver.read_index(timeout_s=5), "what is there can be read"
 
@@ -172,22 +177,22 @@ async def test_diverged_state_is_not_used_after_restart() -> None:
         wrong = cluster.followers(leader)[0]
 
         def cut_off() -> None:
-            if wrong.driver.standing is Standing.DIVERGED:
+            if wrong.driver.consistency is ConsistencyStatus.DIVERGED:
                 cluster.isolate(wrong.name)
 
-        wrong.driver.on_standing.append(cut_off)
+        wrong.driver.on_consistency.append(cut_off)
         await go_wrong(cluster, wrong)
         await write(cluster, 20)
-        await cluster.until(lambda: wrong.store.snapshots.held != (), "a snapshot of the wrong state")
+        await cluster.until(lambda: wrong.store.snapshots.complete != (), "a snapshot of the wrong state")
         await write(cluster, EVERY)
         await cluster.until(lambda: wrong.store.diverged, "the mark on the disk")
         await cluster.lose_power(wrong.name)
         again = cluster.start(wrong.name)
-        assert again.driver.standing is Standing.DIVERGED
+        assert again.driver.consistency is ConsistencyStatus.DIVERGED
         assert any(entry.data == b"wrong" for entry in again.machine.entries), "the snapshot is of the wrong state"
         cluster.heal()
         await all_the_same(cluster)
         await cluster.until(lambda: not again.store.diverged, "the mark to go")
         await cluster.stop(wrong.name)
-        assert cluster.start(wrong.name).driver.standing is Standing.OK
+        assert cluster.start(wrong.name).driver.consistency is ConsistencyStatus.OK
         await all_the_same(cluster)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raft.progress import Pace
+from raft.progress import ProgressState
 from tests.support.driver_cluster import DriverCluster, Replica
 
 SMALL = {
@@ -35,7 +35,7 @@ async def test_writes_continue_past_ten_times_the_log_limit() -> None:
             assert len(core.log) < 1000
             assert replica.driver.counters.snapshots > 5
             assert replica.machine.released == replica.driver.counters.snapshots + replica.machine.hashed
-            held = replica.store.snapshots.held
+            held = replica.store.snapshots.complete
             assert 1 <= len(held) <= 3
 
 
@@ -51,7 +51,7 @@ async def test_a_follower_that_was_down_while_the_log_was_compacted_catches_up_b
         await cluster.until(lambda: back.machine.commands == data, "the follower")
         assert back.driver.counters.installed >= 1
         assert back.observer.of("disk"), "the trace tells of it"
-        await cluster.until(lambda: leader.driver.core.progress[gone].pace is Pace.REPLICATE, "the stream")
+        await cluster.until(lambda: leader.driver.core.progress[gone].state is ProgressState.REPLICATE, "the stream")
 
 
 async def test_transfer_resumes_after_partition_and_receiver_restart() -> None:

@@ -13,11 +13,11 @@ import aiohttp
 import pytest
 from msgspec import Meta, Struct
 
-from cluster.aiohttp_network import AiohttpNetwork, handling
+from cluster.aiohttp_network import AiohttpNetwork, make_handler
 from cluster.errors import NotFound, PeerError, PortInUse
 from cluster.http import Api, Call, HttpLimits, Route
 from cluster.network import DialFailed
-from cluster.security import Authority, Scope
+from cluster.security import Authorizer, Scope
 from cluster.sockets import listen
 from raft.errors import NotLeader, OutcomeUnknown
 from tests.support.link_bed import until
@@ -54,7 +54,7 @@ class Things:
         self.raises: Exception | None = None
         self.hold: asyncio.Event | None = None
         self.entered = 0
-        self.observed: list[tuple[str, str, int]] = []
+        self.observe: list[tuple[str, str, int]] = []
 
     async def put(self, call: Call) -> Thing:
         return Thing(call.body.name.upper(), call.body.count)
@@ -67,7 +67,7 @@ class Things:
             raise self.raises
         return {"name": call.path["name"], "since": call.query.since, "stale": call.query.stale}
 
-    async def nothing(self, call: Call) -> None:
+    async def empty_reason(self, call: Call) -> None:
         return None
 
     async def health(self, call: Call) -> str:
@@ -89,7 +89,7 @@ class Things:
                 returns=dict[str, Any],
             ),
             Route(
-                method="DELETE", path="/v1/things/{name}", handler=self.nothing, summary="Drop.", scope=Scope.OPERATE,
+                method="DELETE", path="/v1/things/{name}", handler=self.empty_reason, summary="Drop.", scope=Scope.OPERATE,
             ),
             Route(
                 method="GET", path="/healthz", handler=self.health, summary="Alive?", scope=Scope.PUBLIC,
@@ -109,10 +109,10 @@ async def served(**limits: Any):
         api.routes(),
         title="Things",
         version="1",
-        authority=Authority({READ: Scope.READ, SUBMIT: Scope.SUBMIT}),
+        authority=Authorizer({READ: Scope.READ, SUBMIT: Scope.SUBMIT}),
         leader=lambda: "n2",
         limits=HttpLimits(**limits) if limits else None,
-        observe=lambda method, path, status, seconds: api.observed.append((method, path, status)),
+        observe=lambda method, path, status, seconds: api.observe.append((method, path, status)),
     )
     listener = await AiohttpNetwork().listen("127.0.0.1:0", api=app, key="replica.listen_api")
     try:
@@ -203,7 +203,7 @@ async def test_unknown_paths_and_methods_get_problem_documents():
         async with http.put("/v1/things", json={}, headers=auth()) as answer:
             assert (answer.status, (await problem(answer))["code"]) == (405, "method-not-allowed")
             assert answer.headers["Allow"] == "POST"
-        assert ("PUT", "/v1/things", 405) in api.observed or ("PUT", "", 405) in api.observed
+        assert ("PUT", "/v1/things", 405) in api.observe or ("PUT", "", 405) in api.observe
 
 
 async def test_non_streaming_routes_support_head():
@@ -373,10 +373,10 @@ async def test_openapi_lists_every_route_with_schemas_and_errors():
 
 
 async def test_port_in_use_error_names_port_setting_and_fix():
-    first = await listen(handling({}), "127.0.0.1:0", key="replica.listen_api")
+    first = await listen(make_handler({}), "127.0.0.1:0", key="replica.listen_api")
     try:
         with pytest.raises(PortInUse) as caught:
-            await listen(handling({}), first.address, key="replica.listen_api")
+            await listen(make_handler({}), first.address, key="replica.listen_api")
         assert caught.value.code == "port-in-use"
         assert str(first.port) in caught.value.message
         assert "replica.listen_api" in caught.value.message

@@ -34,11 +34,11 @@ class Field:
     def __init__(self, directory: Path, cluster: ReplicaCluster) -> None:
         self.directory = directory
         self.cluster = cluster
-        self.relays = {node: Relay(cluster.link_ports["n1"]) for node in NODES}
+        self.proxies = {node: Relay(cluster.link_ports["n1"]) for node in NODES}
         self.agents: dict[str, AgentProcess] = {}
 
     async def start(self) -> None:
-        for (node, relay), port in zip(self.relays.items(), free_ports(len(NODES)), strict=True):
+        for (node, relay), port in zip(self.proxies.items(), free_ports(len(NODES)), strict=True):
             await relay.start(port)
             self.agents[node] = AgentProcess(
                 self.directory / node, node, "test", [f"127.0.0.1:{port}"], token=self.cluster.link_token,
@@ -95,7 +95,7 @@ class Field:
         agent = self.agents[node].process
         assert agent is not None
         if how == "cut off":
-            self.relays[node].cut()
+            self.proxies[node].cut()
         else:
             agent.send_signal(signal.SIGSTOP if how == "stopped" else signal.SIGKILL)
 
@@ -103,7 +103,7 @@ class Field:
         agent = self.agents[node]
         assert agent.process is not None
         if how == "cut off":
-            self.relays[node].heal()
+            self.proxies[node].heal()
         elif how == "stopped":
             agent.process.send_signal(signal.SIGCONT)
         else:
@@ -125,13 +125,13 @@ async def field(tmp_path: Path, other_cgroups: object) -> AsyncIterator[Field]:
             await field.start()
             yield field
         finally:
-            for relay in field.relays.values():
+            for relay in field.proxies.values():
                 relay.heal()
             for agent in field.agents.values():
                 if agent.process is not None and agent.process.poll() is None:
                     agent.process.send_signal(signal.SIGCONT)
                 await agent.clean_up()
-            for relay in field.relays.values():
+            for relay in field.proxies.values():
                 await relay.close()
 
 
@@ -248,7 +248,7 @@ async def test_copied_agent_directory_is_rejected_with_an_alert_but_a_restart_is
 
 async def test_second_agent_with_another_directory_is_rejected_while_the_first_runs(field):
     node = NODES[0]
-    relay = field.relays[node]
+    relay = field.proxies[node]
     twin = AgentProcess(
         field.directory / "twin", node, "test", [f"127.0.0.1:{relay.port}"], token=field.cluster.link_token,
         cgroups="none",

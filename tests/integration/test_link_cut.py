@@ -7,7 +7,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
-from cluster.aiohttp_network import _shut
+from cluster.aiohttp_network import _reset
 
 
 def test_unsent_data_never_arrives_after_an_abort() -> None:
@@ -22,7 +22,7 @@ def test_unsent_data_never_arrives_after_an_abort() -> None:
             while True:
                 written += near.send(bytes(1 << 16))
         channel: Any = SimpleNamespace(get_extra_info=lambda _: near)
-        _shut(channel)
+        _reset(channel)
         near.close()
         arrived = 0
         with suppress(ConnectionResetError):

@@ -29,9 +29,9 @@ async def test_messages_arrive_in_order_in_both_directions():
 async def test_linked_peers_learn_each_others_command_version():
     async with pair() as (one, two, _):
         await both_up(one, two)
-        assert (one.links.understood(), two.links.understood()) == ({"n2": 2}, {"n1": 1})
+        assert (one.links.command_versions(), two.links.command_versions()) == ({"n2": 2}, {"n1": 1})
         await two.stop()
-        await until(lambda: one.links.understood() == {}, "n2 is gone")
+        await until(lambda: one.links.command_versions() == {}, "n2 is gone")
 
 
 async def test_messages_from_one_loop_iteration_share_a_frame():
@@ -257,10 +257,10 @@ async def test_request_past_its_deadline_is_not_started():
     async with pair() as (one, two, _):
         await both_up(one, two)
         link, clock = one.links._links["n2"], SystemClock()
-        await until(lambda: link.peer_ns(0), "n2 has told what its clock says")
-        link.proven(Pong(link.session.number, 1, clock.now_ns() - 5_000_000_000))  # a partition held it up
-        assert clock.now_ns() - 1_000_000_000 < link.peer_ns(0) <= clock.now_ns()
+        await until(lambda: link.peer_clock_ns(0), "n2 has told what its clock says")
+        link.on_pong(Pong(link.session.number, 1, clock.now_ns() - 5_000_000_000))  # a partition held it up
+        assert clock.now_ns() - 1_000_000_000 < link.peer_clock_ns(0) <= clock.now_ns()
         for number, (method, after_s) in enumerate([("late", -0.001), ("in-time", 5.0)], 1):
-            two.links._calls.serve("n1", Request(number, method, 1000, b"", False, link.peer_ns(after_s)))
+            two.links._rpc.serve("n1", Request(number, method, 1000, b"", False, link.peer_clock_ns(after_s)))
         await until(lambda: two.served, "a call was begun")
         assert [method for _, method, _ in two.served] == ["in-time"]

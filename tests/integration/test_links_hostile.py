@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from structlog.testing import capture_logs
 
-from cluster.aiohttp_network import handling
+from cluster.aiohttp_network import make_handler
 from cluster.framing import Hello, encode_hello
 from cluster.network import ListenLimits
 from cluster.sockets import listen
@@ -46,7 +46,7 @@ class Target:
         await self.member.stop()
 
 
-async def knock(member: Member, text: str, token: str = TOKEN) -> tuple[int, dict]:
+async def send_hello(member: Member, text: str, token: str = TOKEN) -> tuple[int, dict]:
     """Dial with this hello; the refusal's status and document."""
     headers = {
         "Skerry-Hello": text,
@@ -76,7 +76,7 @@ async def knock(member: Member, text: str, token: str = TOKEN) -> tuple[int, dic
 )
 async def test_a_wrong_hello_is_refused_with_its_code_and_a_hint(changes, code):
     async with Target() as member:
-        status, problem = await knock(member, hello(**changes))
+        status, problem = await send_hello(member, hello(**changes))
         assert (status, problem["code"]) == (409, code)
         assert problem["hint"]
 
@@ -84,16 +84,16 @@ async def test_a_wrong_hello_is_refused_with_its_code_and_a_hint(changes, code):
 async def test_different_cluster_id_or_generation_is_rejected():
     async with Target() as member:
         member.cluster_id = "a" * 32
-        assert (await knock(member, hello(cluster_id="b" * 32)))[1]["code"] == "wrong-cluster"
-        assert (await knock(member, hello(cluster_id="a" * 32, generation=7)))[1]["code"] == "wrong-generation"
+        assert (await send_hello(member, hello(cluster_id="b" * 32)))[1]["code"] == "wrong-cluster"
+        assert (await send_hello(member, hello(cluster_id="a" * 32, generation=7)))[1]["code"] == "wrong-generation"
 
 
 async def test_a_wrong_or_missing_token_is_refused_and_appears_in_no_log():
     with capture_logs() as logs:
         async with Target() as member:
-            status, problem = await knock(member, hello(), token="not-the-right-one")
+            status, problem = await send_hello(member, hello(), token="not-the-right-one")
             assert (status, problem["code"]) == (401, "bad-token")
-            assert (await knock(member, hello(), token=""))[1]["code"] == "bad-token"
+            assert (await send_hello(member, hello(), token=""))[1]["code"] == "bad-token"
     assert any(line.get("code") == "bad-token" for line in logs)
     assert "not-the-right-one" not in str(logs)
     assert TOKEN not in str(logs)
@@ -117,15 +117,15 @@ async def test_both_sides_log_a_refusal_clearly():
 async def test_dialing_a_stopping_replica_is_rejected_without_an_error_log():
     with capture_logs() as logs:
         async with Target() as member:
-            member.links._gate.close()
-            assert (await knock(member, hello()))[1]["code"] == "stopping"
+            member.links._acceptor.close()
+            assert (await send_hello(member, hello()))[1]["code"] == "stopping"
     assert not [line for line in logs if line["log_level"] == "error"]
 
 
 async def test_garbage_as_hello_is_a_bad_hello():
     async with Target() as member:
         for text in ("", "!!!!", "AAAA" * 10, "A" * 4000):
-            status, problem = await knock(member, text)
+            status, problem = await send_hello(member, text)
             assert (status, problem["code"]) == (400, "bad-hello")
 
 
@@ -141,9 +141,9 @@ async def test_replaced_store_is_disconnected_and_rejected():
 async def test_a_second_live_process_with_the_same_store_is_refused_until_the_first_is_silent():
     async with pair() as (one, two, _):
         await both_up(one, two)
-        status, problem = await knock(one, hello())
+        status, problem = await send_hello(one, hello())
         assert (status, problem["code"]) == (409, "duplicate-store")
-        assert (await knock(one, hello(store_id="f" * 32)))[1]["code"] == "duplicate-node"
+        assert (await send_hello(one, hello(store_id="f" * 32)))[1]["code"] == "duplicate-node"
         one.links.send("n2", append(1))
         await until(lambda: two.heard, "the first process's links work on")
 
@@ -247,12 +247,12 @@ async def test_bytes_that_are_not_http_are_answered_400_and_closed():
             answer = await ended(reader)
             assert answer == b"" or b" 400 " in answer.splitlines()[0]
             writer.close()
-        assert (await knock(member, hello(to="n3")))[0] == 409
+        assert (await send_hello(member, hello(to="n3")))[0] == 409
 
 
 async def test_slow_request_headers_time_out():
     listener = await listen(
-        handling({}), "127.0.0.1:0", key="k", limits=ListenLimits(header_timeout_s=0.3, connections_max=3)
+        make_handler({}), "127.0.0.1:0", key="k", limits=ListenLimits(header_timeout_s=0.3, connections_max=3)
     )
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)

@@ -133,4 +133,4 @@ async def test_hanging_dials_during_a_cut_stay_bounded():
             relay.heal()
         await asyncio.gather(flows(one, two, 10_000), flows(two, one, 20_000))
         await until(lambda: not one.links._links["n2"]._attempts, "the other attempts were given up")
-        await until(lambda: two.links._gate.count("n1") == 1, "one link remains at the peer")
+        await until(lambda: two.links._acceptor.count("n1") == 1, "one link remains at the peer")

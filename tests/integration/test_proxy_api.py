@@ -422,7 +422,7 @@ async def test_populate_is_all_or_nothing(world: World) -> None:
     status, answer = await world.call("POST", "/populate", body)
     assert status == 500
     assert "in use" in answer["error"]
-    assert set(world.registry.relays()) == {"n1~n2"}
+    assert set(world.registry.proxies()) == {"n1~n2"}
     status, answer = await world.call("POST", "/populate", body[:1])
     assert status == 201
     assert [proxy["name"] for proxy in answer["proxies"]] == ["good"]

@@ -54,7 +54,7 @@ async def api(registry: Registry) -> AsyncIterator[str]:
 
 
 def in_force(registry: Registry) -> set[str]:
-    return {f"{name}:{toxic}" for name, relay in registry.relays().items() for toxic in relay.toxics}
+    return {f"{name}:{toxic}" for name, relay in registry.proxies().items() for toxic in relay.toxics}
 
 
 async def test_a_cut_silences_both_streams_of_each_link_and_heals(api: str, registry: Registry) -> None:
@@ -192,7 +192,7 @@ async def test_proxy_process_loads_its_file_and_traces_that_no_bytes_crossed_a_c
     assert await asyncio.wait_for(running, 10) == 0
     trace = read_trace(tmp_path / "trace")
     heal = trace.kind("heal")[0]
-    assert heal.part("counters") == {"bytes_forwarded": 0, "bytes_since_fault": 0, "bytes_discarded": 5}
+    assert heal.mapping("counters") == {"bytes_forwarded": 0, "bytes_since_fault": 0, "bytes_discarded": 5}
     found = CHECKERS["link-cut-silent"](trace)
     assert (found.ok, found.checked) == (True, 1)
 
@@ -244,7 +244,7 @@ async def test_the_proxy_passes_a_hundred_connections_at_once(registry: Registry
 
     assert all(await asyncio.wait_for(asyncio.gather(*(one(n) for n in range(100))), 30))
     async with asyncio.timeout(10):
-        while relay.counters_document()["connections"]:  # noqa: ASYNC110
+        while relay.counters_json()["connections"]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
     assert relay.counters["upstream"].received == relay.counters["upstream"].forwarded
     server.close()

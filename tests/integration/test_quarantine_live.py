@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scheduler.engine.turn import Turn
+from scheduler.engine.turn import NodePicker
 from scheduler.explain import explain
 from skerry.cli import root
 from tests.support.agents import FakeAgent
@@ -18,8 +18,8 @@ from importlib import import_module
 def inject(owner, name, triggers):
     original = getattr(owner, name)
     setattr(owner, name, lambda *args: 1 / 0 if triggers(*args) else original(*args))
-picker = import_module("{Turn.__module__}").{Turn.__name__}
-inject(picker, "{Turn.book.__name__}", lambda _, new: new.record.spec.priority == 13)
+picker = import_module("{NodePicker.__module__}").{NodePicker.__name__}
+inject(picker, "{NodePicker.assume.__name__}", lambda _, new: new.record.spec.priority == 13)
 inject(import_module("{explain.__module__}"), "request_for", lambda job, *_: job.name.startswith("opaque"))
 """
 

@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from raft.disk import RealDisk
 from raft.messages import COMMAND
 from raft.store.identity import IDENTITY_NAME
@@ -157,10 +157,10 @@ async def test_a_gigabyte_is_refused_early_on_both_ports(shared: ReplicaCluster)
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_garbage_on_both_ports_leaves_the_replica_serving(shared: ReplicaCluster) -> None:
-    dice = random.Random(7)
+    rng = random.Random(7)
     openings = [
         b"\x00" * 4096,
-        dice.randbytes(65_536),
+        rng.randbytes(65_536),
         b"GET / HTTP/9.9\r\n\r\n",
         b"GET /v1/links HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n" + b"\xff" * 100,
@@ -183,7 +183,7 @@ async def test_garbage_on_both_ports_leaves_the_replica_serving(shared: ReplicaC
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_random_calls_are_never_answered_with_an_internal_error(shared: ReplicaCluster) -> None:
-    dice = random.Random(11)
+    rng = random.Random(11)
     words = [
         "",
         "x",
@@ -210,10 +210,10 @@ async def test_random_calls_are_never_answered_with_an_internal_error(shared: Re
         ("GET", "/v1/logs/{}/{}?cursor={}"),
     ]  # fmt: skip
     for _ in range(400):
-        method, shape = dice.choice(shapes)
-        path = shape.format(*(dice.choice(words) for _ in range(shape.count("{}"))))
-        job = {field: dice.choice(values) for field in dice.sample(fields, dice.randrange(len(fields)))}
-        body = dice.choice([{"job": job, "request_id": "r"}, {"request_id": dice.choice(values)}, dice.choice(values)])
+        method, shape = rng.choice(shapes)
+        path = shape.format(*(rng.choice(words) for _ in range(shape.count("{}"))))
+        job = {field: rng.choice(values) for field in rng.sample(fields, rng.randrange(len(fields)))}
+        body = rng.choice([{"job": job, "request_id": "r"}, {"request_id": rng.choice(values)}, rng.choice(values)])
         async with shared.http.request(method, shared.url("n1") + path, json=body, headers=headers) as response:
             assert response.status < 500, f"{method} {path} {json.dumps(body)[:500]}: {await response.text()}"
     await shared.submit("still-here", via="n1", request_id=f"r-{time.monotonic_ns()}")
@@ -235,7 +235,7 @@ async def test_invalid_requests_and_registrations_are_not_appended(alone: Replic
             await agent.connect(alone.link_ports["n1"], alone.link_token, **hello)
         await agent.close()
     await alone.replicas["n1"].stop()
-    store = LogStore.open(RealDisk(alone.directory / "n1"), node_id="n1", cluster_name="test", dice=SystemDice())
+    store = LogStore.open(RealDisk(alone.directory / "n1"), node_id="n1", cluster_name="test", rng=SystemRng())
     logged = [entry.data for entry in store.recovered.entries if entry.kind == COMMAND]
     store.close()
     assert commands.SubmitJob in [type(commands.decode(data)) for data in logged]

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from cluster.program import program
+from cluster.program import build_version
 from tests.support.replicas import Answered, ReplicaCluster
 
 
@@ -74,7 +74,7 @@ async def test_status_has_the_keys_of_the_contract_and_equal_digests(shared: Rep
     )
     for row in status["replicas"]:
         assert {"id", "role", "term", "commit_index", "applied_index", "digest"} <= set(row)
-        assert row["program"] == program()
+        assert row["program"] == build_version()
 
     async def equal() -> bool:
         rows = (await shared.call("GET", "/v1/status", via="n2"))["replicas"]

@@ -18,7 +18,7 @@ class Partitioned(ReplicaCluster):
     """Every directed link goes through a relay of its own."""
 
     def __init__(self, directory: Path) -> None:
-        self.relays: dict[tuple[str, str], Relay] = {}
+        self.proxies: dict[tuple[str, str], Relay] = {}
         names = ["n1", "n2", "n3"]
         pairs = [(a, b) for a in names for b in names if a != b]
         self.relay_ports = dict(zip(pairs, free_ports(len(pairs)), strict=True))
@@ -27,22 +27,22 @@ class Partitioned(ReplicaCluster):
     async def __aenter__(self) -> Partitioned:
         await super().__aenter__()
         for (fr, to), port in self.relay_ports.items():
-            self.relays[fr, to] = Relay(self.link_ports[to])
-            await self.relays[fr, to].start(port)
+            self.proxies[fr, to] = Relay(self.link_ports[to])
+            await self.proxies[fr, to].start(port)
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         await super().__aexit__(*exc)
-        for relay in self.relays.values():
+        for relay in self.proxies.values():
             await relay.close()
 
     def isolate(self, node: str) -> None:
-        for pair, relay in self.relays.items():
+        for pair, relay in self.proxies.items():
             if node in pair:
                 relay.cut()
 
     def heal(self) -> None:
-        for relay in self.relays.values():
+        for relay in self.proxies.values():
             relay.heal()
 
 
@@ -111,7 +111,7 @@ async def test_a_cut_off_leader_serves_no_stale_read_and_confirms_no_heartbeat(c
 async def test_follower_cut_off_from_the_leader_reports_unknown_outcome(cluster: Partitioned) -> None:
     leader = await cluster.whole()
     follower = next(cluster.followers(leader))
-    cluster.relays[follower, leader].cut()
+    cluster.proxies[follower, leader].cut()
     with pytest.raises(Answered) as caught:
         await cluster.submit("deaf", via=follower)
     assert caught.value.code in ("outcome-unknown", "peer-unreachable", "not-leader", "no-quorum")

@@ -181,7 +181,7 @@ async def test_cloned_replica_fails_to_start_or_is_ignored_by_its_peers(
     identity = read_identity(disk)
     assert identity is not None
     forged = replace(identity, inode=disk.inode())
-    write_identity(disk, replace(forged, crc32c=forged.seal()))
+    write_identity(disk, replace(forged, crc32c=forged.compute_checksum()))
     disk.close()
     await clone.start()
 

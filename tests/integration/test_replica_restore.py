@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.dice import SystemDice
+from cluster.dice import SystemRng
 from raft.disk import RealDisk
 from raft.messages import COMMAND, Entry
 from raft.store.log_store import LogStore
@@ -162,7 +162,7 @@ async def test_recover_until_index_repairs_a_log_that_crashes_the_replica(tmp_pa
         await cluster.formed(60.0)
         await cluster.submit("kept", via="n1")
         await replica.kill()
-        store = LogStore.open(RealDisk(tmp_path / "n1"), node_id="n1", cluster_name="test", dice=SystemDice())
+        store = LogStore.open(RealDisk(tmp_path / "n1"), node_id="n1", cluster_name="test", rng=SystemRng())
         good = store.last_index
         store.append(None, (Entry(store.last_term, good + 1, COMMAND, bytes.fromhex("dc000263c0")),))
         store.close()

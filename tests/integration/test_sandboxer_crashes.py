@@ -268,7 +268,7 @@ async def test_torn_journal_is_truncated_and_corrupt_journal_is_backed_up(rig: R
     assert (rig.directory / f"{protocol.JOURNAL_NAME}.damaged").exists()
     assert "damaged" in (rig.directory / protocol.LOG_NAME).read_text()
     assert {record.epoch for record in await rig.client.list()} == {1, 2, 3}
-    assert journal_file.parse(path.read_bytes()).damaged == 0
+    assert journal_file.parse(path.read_bytes()).corrupt == 0
 
 
 async def test_starts_wait_for_a_broken_journal_and_stops_do_not(rig: Rig) -> None:

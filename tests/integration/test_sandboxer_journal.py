@@ -7,18 +7,18 @@ from types import SimpleNamespace
 from typing import Any
 
 from agents.sandboxer import adoption, journal_file
-from agents.sandboxer.attempt import card_fields
+from agents.sandboxer.attempt import meta_to_record
 from agents.sandboxer.journal import Journal
 from agents.sandboxer.journal_writer import COMPACT_BYTES
 from agents.sandboxer.loop import Loop
-from agents.sandboxer.spec import Card
+from agents.sandboxer.spec import AttemptMeta
 
 ATTEMPTS = 5000
 
 
 def attempt(number: int) -> list[journal_file.Record]:
     """One that ran, and is forgotten but for every thousandth."""
-    card = card_fields(Card(f"default/w.{number % 7}", number, 1, "default/w", 5000, "keep", "00ff"))
+    card = meta_to_record(AttemptMeta(f"default/w.{number % 7}", number, 1, "default/w", 5000, "keep", "00ff"))
     key = {"a": card["a"], "e": number}
     ended = {"code": 0, "signal": None, "reason": "exited", "status_known": True, "detail": ""}
     records = [{"k": "intent", **card}, {"k": "started", **key, "p": 9}, {"k": "exited", **card, "p": 9, "x": ended}]
@@ -45,10 +45,12 @@ def test_compaction_keeps_the_journal_small_and_equivalent(tmp_path: Path) -> No
         journal.append(sequence, record)
     loop.run()
     journal.close()
-    assert path.stat().st_size < 1.5 * COMPACT_BYTES < sum(len(journal_file.line_of(record)) for record in records)
+    assert (
+        path.stat().st_size < 1.5 * COMPACT_BYTES < sum(len(journal_file.encode_record(record)) for record in records)
+    )
     nothing_runs: Any = SimpleNamespace(names=list)
     read = journal_file.read(str(path))
-    assert read.damaged == 0
-    now, before = (adoption.recall(nothing_runs, which, "boot-1") for which in (read.records, records))
-    assert now.memory == before.memory
+    assert read.corrupt == 0
+    now, before = (adoption.rebuild(nothing_runs, which, "boot-1") for which in (read.records, records))
+    assert now.state == before.state
     assert now.records == before.records

@@ -15,7 +15,7 @@ import pytest
 
 from agents.sandbox_client import WorkloadRecord
 from agents.sandboxer.network import bridge_name
-from agents.sandboxer.network_link import Link
+from agents.sandboxer.network_link import Netlink
 from tests.integration.sandbox_rig import CLUSTER, Rig, assignment, children, command_name, until
 
 pytestmark = pytest.mark.root
@@ -77,7 +77,7 @@ def taken(port: int) -> bool:
 
 
 def interfaces(node: str) -> list[str]:
-    link = Link()
+    link = Netlink()
     try:
         return sorted(item.name for item in link.interfaces() if item.name.startswith(bridge_name(CLUSTER, node)))
     finally:
@@ -117,7 +117,7 @@ def bystanders() -> Iterator[None]:
 
     def state() -> list[str]:
         shown = [subprocess.run(["ip", "-d", "addr", "show", name], capture_output=True, text=True) for name in names]
-        link = Link()
+        link = Netlink()
         found = [item.name for item in link.interfaces() if item.name.startswith(("lo", "eth", "en", "docker0"))]
         link.close()
         forwarding = Path("/proc/sys/net/ipv4/ip_forward").read_text()
@@ -172,7 +172,7 @@ async def test_default_network_gives_an_address_and_reaches_the_node(rig: Rig) -
 
 def routes_of(node: str) -> list:  # type: ignore[type-arg]
     index = socket.if_nametoindex(bridge_name(CLUSTER, node))
-    link = Link()
+    link = Netlink()
     try:
         return [(network, device) for network, device in link.routes() if device == index and network.prefixlen == 22]
     finally:

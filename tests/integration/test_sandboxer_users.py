@@ -68,7 +68,7 @@ async def test_each_workload_is_root_inside_with_a_unique_host_uid(make_rig: Cal
         assert [line.split()[::2] for line in said.splitlines()[2:]] == [["0", "1"], ["0", "1"]]
     assert len(set(seen)) == 6
     assert {user in users.parse_range("") for user in seen} == {True}
-    blocks = [user // users.BLOCK for user in seen]
+    blocks = [user // users.BLOCK_SIZE for user in seen]
     assert blocks[0] == blocks[1] == blocks[2] != blocks[3] == blocks[4] == blocks[5]
 
 
@@ -131,16 +131,16 @@ async def test_adopted_workload_keeps_its_uid_exclusively(make_rig: Callable[...
     ended = await rig.client.start(assignment("u/ended.0", "true"))
     await rig.exited("u/ended.0")
     before = [user_of(keep), owner_of(ended)[0]]
-    block = before[0] // users.BLOCK * users.BLOCK
+    block = before[0] // users.BLOCK_SIZE * users.BLOCK_SIZE
     await rig.kill_sandboxer()
-    with pytest.raises(users.NoUsers):  # its init holds the claim
-        users.claim(range(block, block + users.BLOCK), "somebody else")
+    with pytest.raises(users.UidsUnavailable):  # its init holds the claim
+        users.claim(range(block, block + users.BLOCK_SIZE), "somebody else")
     await other.connect()
-    assert user_of(await sleeps(other, "u/w.0")) // users.BLOCK * users.BLOCK != block
+    assert user_of(await sleeps(other, "u/w.0")) // users.BLOCK_SIZE * users.BLOCK_SIZE != block
     await rig.connect()
     assert user_of(keep) == before[0]
     after = [user_of(await sleeps(rig, f"u/new.{number}")) for number in range(3)]
-    assert {user // users.BLOCK * users.BLOCK for user in after} == {block}
+    assert {user // users.BLOCK_SIZE * users.BLOCK_SIZE for user in after} == {block}
     assert not set(before) & set(after)
     (shared / "go").touch()
     exit_ = (await rig.exited("u/keep.0")).exit

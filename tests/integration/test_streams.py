@@ -15,10 +15,10 @@ from cluster.aiohttp_network import AiohttpNetwork
 from cluster.errors import BodyTooLarge, NotFound
 from cluster.http import Api, Call, Route
 from cluster.network import Listening
-from cluster.security import Authority, Scope
-from cluster.stream_requests import serving
-from cluster.stream_wire import STREAM_PATH, decode_answers, encode_answers, encode_calls
-from cluster.streams import StreamLimits, Streams
+from cluster.security import Authorizer, Scope
+from cluster.stream_requests import stream_handler
+from cluster.stream_wire import STREAM_PATH, decode_responses, encode_responses, encode_requests
+from cluster.streams import StreamLimits, StreamServer
 from raft.errors import OutcomeUnknown
 from skerry.client import Client
 from skerry.stream import Stream, open_stream
@@ -36,7 +36,7 @@ class Bed:
         self.gates: dict[str, asyncio.Event] = {}
         self.leader = "n1"
         self.counted: set[str] = set()
-        self.streams: Streams
+        self.streams: StreamServer
         self.listening: Listening
         self.http: aiohttp.ClientSession
 
@@ -63,7 +63,7 @@ class Bed:
             Route(method="GET", path="/follow", handler=self.follow, summary="A stream.", stream=True),
             Route(method="GET", path="/operate", handler=self.large, summary="Not for all.", scope=Scope.OPERATE),
         ]
-        authority = Authority({TOKEN: Scope.READ})
+        authority = Authorizer({TOKEN: Scope.READ})
         return Api(routes, title="Things", version="1", authority=authority, observe=self.count)
 
     def count(self, method: str, path: str, status: int, seconds: float) -> None:
@@ -84,8 +84,8 @@ class Bed:
 async def bed(limits: StreamLimits = LIMITS) -> AsyncIterator[Bed]:
     made = Bed()
     api = made.api()
-    made.streams = Streams(
-        node="n1", serve=serving(api), authority=api.authority, leader=lambda: made.leader, limits=limits
+    made.streams = StreamServer(
+        node="n1", serve=stream_handler(api), authority=api.authority, leader=lambda: made.leader, limits=limits
     )
     made.listening = await AiohttpNetwork().listen("127.0.0.1:0", key="test", api=api, sockets=made.streams.sockets())
     async with aiohttp.ClientSession() as made.http:
@@ -172,10 +172,10 @@ HOSTILE: dict[str, Callable[[], bytes]] = {
     "no call": lambda: msgspec.msgpack.encode([]),
     "a call that lacks a field": lambda: msgspec.msgpack.encode([[1, "GET"]]),
     "a negative id": lambda: msgspec.msgpack.encode([[-1, "GET", "/", b""]]),
-    "a target without end": lambda: encode_calls([(1, "GET", "/" * 9000, b"")]),
+    "a target without end": lambda: encode_requests([(1, "GET", "/" * 9000, b"")]),
     "lists without end": lambda: b"\x91" * 5000,
     "a length that lies": lambda: b"\xdd\xff\xff\xff\xff",
-    "more calls than credits": lambda: encode_calls([(i, "GET", "/v1/nodes/x", b"") for i in range(5)]),
+    "more calls than credits": lambda: encode_requests([(i, "GET", "/v1/nodes/x", b"") for i in range(5)]),
     "a frame past its bound": lambda: bytes(3 << 20),
 }
 
@@ -204,7 +204,7 @@ async def test_client_that_stops_reading_is_disconnected() -> None:
         ws = await place.raw()
         transport = ws._response.connection.transport  # type: ignore[union-attr]
         transport.pause_reading()
-        await ws.send_bytes(encode_calls([(i, "GET", "/large", b"") for i in range(4)]))
+        await ws.send_bytes(encode_requests([(i, "GET", "/large", b"") for i in range(4)]))
         await until(lambda: not place.streams._open, "the client was cut")
 
 
@@ -270,8 +270,8 @@ async def test_in_flight_request_has_unknown_outcome_after_a_disconnect() -> Non
 
 
 def test_response_frames_round_trip() -> None:
-    frame = decode_answers(encode_answers("n1", [(7, 200, b"yes"), (8, 404, b"")]))
-    assert (frame.leader, [(each.id, each.status, each.body) for each in frame.answers]) == (
+    frame = decode_responses(encode_responses("n1", [(7, 200, b"yes"), (8, 404, b"")]))
+    assert (frame.leader, [(each.id, each.status, each.body) for each in frame.responses]) == (
         "n1",
         [(7, 200, b"yes"), (8, 404, b"")],
     )

@@ -7,14 +7,14 @@ import time
 import pytest
 import uvloop
 
-from cluster.bell import Bell
-from raft.alarm import Alarm
+from cluster.bell import Wakeup
+from raft.alarm import DeadlineTimer
 from tests.support.driver_cluster import DriverCluster
 
 
 def test_waiting_for_a_deadline_takes_one_wait() -> None:
     async def main() -> int:
-        bell, waits = Bell(), 0
+        bell, waits = Wakeup(), 0
         for part in range(20):
             due_s = time.monotonic() + 0.01 + part / 20_000
             while (left_s := due_s - time.monotonic()) > 0:
@@ -26,16 +26,16 @@ def test_waiting_for_a_deadline_takes_one_wait() -> None:
 
 
 def test_idle_replicas_are_not_woken_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    rung, early = Alarm._rings, []
+    rung, early = DeadlineTimer._fire, []
 
-    def noted(alarm: Alarm) -> None:
+    def noted(alarm: DeadlineTimer) -> None:
         early.append(alarm.deadline_ns > alarm._clock.now_ns())
         rung(alarm)
 
     async def main() -> None:
         async with DriverCluster() as cluster:
             await cluster.leader()
-            monkeypatch.setattr(Alarm, "_rings", noted)
+            monkeypatch.setattr(DeadlineTimer, "_fire", noted)
             await cluster.until(lambda: len(early) >= 60, "heartbeats")
 
     uvloop.run(main())

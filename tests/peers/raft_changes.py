@@ -5,16 +5,16 @@ from __future__ import annotations
 from typing import Any
 
 from raft.configuration import (
-    Impossible,
-    Standing,
-    change_directly,
+    InvalidChange,
+    MemberRole,
+    simple_change,
     enter_joint,
     leave_joint,
     members,
-    standing,
+    member_role,
 )
 from raft.messages import Configuration
-from raft.progress import Progress, following
+from raft.progress import Progress, track_members
 
 Case = dict[str, Any]
 NOBODY = Configuration("c" * 32, 1, {})
@@ -49,7 +49,7 @@ def target(configuration: Configuration, changes: list[str]) -> tuple[dict[str, 
     for change in changes:
         what, name = change[0], f"n{int(change[1:])}"
         if what not in "vlru":
-            raise Impossible(f"there is no change {change!r}")
+            raise InvalidChange(f"there is no change {change!r}")
         if name == "n0" or what == "u":
             continue
         voters.pop(name, None)
@@ -84,14 +84,14 @@ def _change(configuration: Configuration, step: Case) -> Configuration:
     if step["cmd"] == "enter-joint":
         return enter_joint(configuration, voters, learners, autoleave=step["autoleave"])
     if step["cmd"] == "simple":
-        return change_directly(configuration, voters, learners)
-    raise Impossible(f"there is no command {step['cmd']!r}")
+        return simple_change(configuration, voters, learners)
+    raise InvalidChange(f"there is no command {step['cmd']!r}")
 
 
 def _progress_told(configuration: Configuration, progress: dict[str, Progress]) -> list[str]:
     def told(name: str, one: Progress) -> str:
-        learns = standing(configuration, name, one.store) is Standing.LEARNER
-        pace = f"State{one.pace.capitalize()}"
+        learns = member_role(configuration, name, one.store) is MemberRole.LEARNER
+        pace = f"State{one.state.capitalize()}"
         return f"{number_of(name)}: {pace} match={one.match} next={one.next}" + (" learner" if learns else "")
 
     return [told(name, progress[name]) for name in sorted(progress, key=number_of)]
@@ -109,9 +109,9 @@ def confchange_cases(files: list[Case]) -> tuple[list[Case], list[Case]]:
                 kept = {  # theirs forgets whom it removes, though a later change of the same step takes them in again
                     name: one for name, one in progress.items() if name not in removed or name in configuration.outgoing
                 }
-                progress = following(kept, members(configuration), max(last_index, 1), 0)
+                progress = track_members(kept, members(configuration), max(last_index, 1), 0)
                 got = [configuration_told(configuration), *_progress_told(configuration, progress)]
-            except Impossible as refusal:
+            except InvalidChange as refusal:
                 got = [THEIR_WORDS.get(str(refusal), str(refusal))]
             except Exception as error:
                 got = [f"{type(error).__name__}: {error}"]

@@ -95,7 +95,7 @@ def _is_pace(differences: Differences) -> bool:
 
 def _is_out(node: Node) -> bool:
     """Whether the replica led, or leads, to a configuration without itself."""
-    return not node.core.votes and node.inherited > 0
+    return not node.core.is_voter and node.inherited > 0
 
 
 def _joins(world: World, number: str) -> bool:

@@ -14,8 +14,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raft.configuration import Standing, standing
-from raft.core import Consensus, Core, CoreConfig, Recovered
+from raft.configuration import MemberRole, member_role
+from raft.core import RaftMessage, Core, CoreConfig, Recovered
 from raft.effects import (
     Apply,
     Effect,
@@ -28,8 +28,18 @@ from raft.effects import (
     SendChunk,
     TakeChunk,
 )
-from raft.events import ApplyDone, Event, HandOver, Persisted, Proposal, Proposed, Received, SnapshotReceived, Tick
-from raft.log import WHOLE
+from raft.events import (
+    ApplyDone,
+    Event,
+    TransferLeadership,
+    Persisted,
+    Proposal,
+    Proposed,
+    Received,
+    SnapshotReceived,
+    Tick,
+)
+from raft.log import EMPTY_BASE
 from raft.messages import (
     CONFIGURATION,
     Admission,
@@ -47,7 +57,7 @@ from raft.messages import (
     VoteRequest,
     decode_configuration,
 )
-from raft.progress import Pace
+from raft.progress import ProgressState
 from tests.peers.raft_changes import NOBODY, configuration_told, number_of, store_of
 
 ELECTION_TICKS = 3
@@ -60,7 +70,7 @@ NAMES = tuple(sorted(f"n{number}" for number in range(1, 100)))
 Files = dict[SnapshotId, Snapshot]
 
 
-class Errand(Struct):
+class ForwardedRequest(Struct):
     """What only a leader does, by the name that theirs has for it; `to` is whom it is passed on to."""
 
     kind: str
@@ -68,7 +78,7 @@ class Errand(Struct):
     to: str = ""
 
 
-Mail = Message | Errand | Persisted | ApplyDone
+Mail = Message | ForwardedRequest | Persisted | ApplyDone
 """What is on its way: also what a replica's own storage threads tell it."""
 
 Post = Callable[[str, str, Mail], None]
@@ -108,7 +118,7 @@ class Node:
         self.timeout_ticks = 2 * ELECTION_TICKS - 1
         self.told: dict[str, Any] = {"role": "follower", "term": 0, "config": "voters=()"}
         self._office = (Role.FOLLOWER, 0)
-        self.ready: list[Effect | Errand] = []
+        self.ready: list[Effect | ForwardedRequest] = []
         self.writes: deque[tuple[list[Persist], list[Send]]] = deque()
         self.stored: list[Entry] = []
         self.applying: deque[tuple[Entry, ...]] = deque()
@@ -118,7 +128,7 @@ class Node:
             id=name,
             store_id=store_of(name),
             peers=NAMES,
-            founds=False,
+            may_bootstrap=False,
             election_timeout_ns=T,
             election_timeout_ns_max=T,
             heartbeat_ns=BEAT,
@@ -127,7 +137,7 @@ class Node:
             snapshot_log_bytes=0,
             digest_every=1 << 60,
         )
-        recovered = Recovered(HardState(0, None), (), snapshot.header.base if snapshot else WHOLE, snapshot)
+        recovered = Recovered(HardState(0, None), (), snapshot.header.base if snapshot else EMPTY_BASE, snapshot)
         self.core = Core(config, recovered, _LongestTimeout(), 0)
         self._deadline_ns = self.core._state.election_deadline_ns = 2 * T
         self._applied = decode_configuration(snapshot.header.configuration) if snapshot else None
@@ -148,7 +158,9 @@ class Node:
         """
         effects = self.core.step(event)
         for peer, one in self.core.progress.items():
-            if one.commit_sent < min(self.core.commit_index, one.match if one.pace is Pace.PROBE else one.next - 1):
+            if one.commit_sent < min(
+                self.core.commit_index, one.match if one.state is ProgressState.PROBE else one.next - 1
+            ):
                 self.core._replication._send_heartbeat(peer, one)
         effects += self.core._state.finish_step()
         effects.sort(key=lambda effect: isinstance(effect, Send) and isinstance(effect.message, TimeoutNow))
@@ -177,12 +189,12 @@ class Node:
             elif isinstance(effect, Persist | Send | SendChunk | Apply):
                 self.ready.append(effect)
 
-    def ask(self, errand: Errand) -> None:
+    def ask(self, request: ForwardedRequest) -> None:
         """Do it, or pass it on to the leader; where none is known it is lost."""
         if self.core.role is Role.LEADER:
-            errand.run(self)
+            request.run(self)
         elif self.core.leader is not None:
-            self.ready.append(replace(errand, to=self.core.leader))
+            self.ready.append(replace(request, to=self.core.leader))
 
     def propose(self, data: bytes) -> None:
         """Take in a command."""
@@ -194,7 +206,7 @@ class Node:
         Without check-quorum their voters do not stick to a leader, and with it they say nothing to whom they ignore.
         Who is behind in terms hears so from them only for a trial, or as a leader with check-quorum or pre-vote.
         """
-        if isinstance(message, Errand):
+        if isinstance(message, ForwardedRequest):
             self.ask(message)
             return
         if isinstance(message, Persisted | ApplyDone):
@@ -208,7 +220,7 @@ class Node:
         if isinstance(message, VoteRequest):
             if not self.check_quorum:
                 message = replace(message, transfer=True)
-            sticks = message.term > self.core.term and self.core._elections._sticks(message)
+            sticks = message.term > self.core.term and self.core._elections._is_sticky(message)
             silent = sticks or (silent and not message.pre)
         before = len(self.ready)
         self.step(Received(self.now, sender, message, store_of(sender)))
@@ -221,11 +233,16 @@ class Node:
         A sole voter of theirs asks itself, and is `alone` only when it has answered.
         """
         core = self.core
-        if core.role is Role.LEADER or not core.votes or self._changes_later or (alone and core.role is Role.CANDIDATE):
+        if (
+            core.role is Role.LEADER
+            or not core.is_voter
+            or self._changes_later
+            or (alone and core.role is Role.CANDIDATE)
+        ):
             return
         if self.pre_vote and core._state.halves == ((store_of(self.name),),) and not alone:
             self.told |= {"role": "pre-candidate", "term": core.term}
-            self.ready.append(Errand("MsgPreVoteResp", lambda node: node.campaign(alone=True), self.name))
+            self.ready.append(ForwardedRequest("MsgPreVoteResp", lambda node: node.campaign(alone=True), self.name))
             return
         core._elections.timeout()
         self.step(Tick(self.now))
@@ -245,10 +262,10 @@ class Node:
     def unreachable(self, peer: str) -> None:
         """A message to `peer` could not be sent; ours finds that out by the next heartbeat."""
         one = self.core.progress.get(peer)
-        if one is not None and one.pace is Pace.REPLICATE:
-            one.back_up(one.match + 1, one.next)
+        if one is not None and one.state is ProgressState.REPLICATE:
+            one.become_probe(one.match + 1, one.next)
 
-    def hand_over(self, successor: str) -> None:
+    def transfer_leadership(self, successor: str) -> None:
         """Let another replica lead.
 
         Theirs asks a successor at once what it lacks, where ours waits for a heartbeat; the last one named counts.
@@ -256,13 +273,13 @@ class Node:
         core, transfer = self.core, self.core._transfer
         if core.configuration is None or successor not in core.configuration.voters:
             return
-        if transfer.closes_log and transfer._wanted != (successor,):
+        if transfer.in_progress and transfer._targets != (successor,):
             self._keep_office()
-        self.step(HandOver(self.now, 1, successor))
-        if not transfer.closes_log:
+        self.step(TransferLeadership(self.now, 1, successor))
+        if not transfer.in_progress:
             return
         self._ticks_led = 0
-        if transfer._told is None:
+        if transfer._transferee is None:
             core._replication._send_heartbeat(successor, core.progress[successor])
             self.step(Tick(self.now))
 
@@ -284,12 +301,12 @@ class Node:
         else:
             self.now += T // ELECTION_TICKS
         self.core._state.now_ns = self.now  # what is asked of the core between its steps depends on the time
-        for write in self.core._state.durability._inflight:
+        for write in self.core._state.unstable._inflight:
             write.started_ns = self.now
-        self.core._state.durability._note()
+        self.core._state.unstable._note()
         if leads:
             self.step(Tick(self.now))
-            if self.core._transfer.closes_log and self._ticks_led % ELECTION_TICKS == 0:
+            if self.core._transfer.in_progress and self._ticks_led % ELECTION_TICKS == 0:
                 self._keep_office()
             return
         armed = self.core._state.election_deadline_ns - 2 * T
@@ -319,13 +336,13 @@ class Node:
                 writes.append(effect)
             elif isinstance(effect, Send) and _waits(effect):
                 held.append(effect)
-            elif isinstance(effect, Send) and isinstance(effect.message, Consensus):  # nobody founds or joins here
+            elif isinstance(effect, Send) and isinstance(effect.message, RaftMessage):  # nobody founds or joins here
                 self._post(self.name, effect.to, effect.message)
             elif isinstance(effect, SendChunk):
                 self._post(self.name, effect.to, SnapshotChunk(effect.term, effect.snapshot, effect.offset, b""))
-            elif isinstance(effect, Errand) and effect.to == self.name:
+            elif isinstance(effect, ForwardedRequest) and effect.to == self.name:
                 effect.run(self)
-            elif isinstance(effect, Errand):
+            elif isinstance(effect, ForwardedRequest):
                 self._post(self.name, effect.to, effect)
             elif isinstance(effect, Apply):
                 self.applying.append(effect.entries)
@@ -384,7 +401,7 @@ class Node:
     @property
     def state(self) -> dict[str, Any]:
         """What `raft-state` says."""
-        votes = standing(self._applied, self.name, store_of(self.name)) is Standing.VOTER
+        votes = member_role(self._applied, self.name, store_of(self.name)) is MemberRole.VOTER
         return self._soft_state() | {"term": self.core.term, "voter": votes}
 
     @property

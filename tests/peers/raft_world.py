@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raft.configuration import Impossible, change_directly, enter_joint, leave_joint
+from raft.configuration import InvalidChange, simple_change, enter_joint, leave_joint
 from raft.effects import Role
 from raft.events import ApplyDone, Persisted, SnapshotTaken, Tick
 from raft.log import HASH_START
@@ -30,7 +30,7 @@ from raft.messages import (
     encode_configuration,
 )
 from tests.peers.raft_changes import NOBODY, number_of, store_of, target
-from tests.peers.raft_node import ELECTION_TICKS, Errand, Mail, Node
+from tests.peers.raft_node import ELECTION_TICKS, ForwardedRequest, Mail, Node
 
 Case = dict[str, Any]
 ROUNDS_MAX = 1000
@@ -182,24 +182,24 @@ class World:
 
     def do_propose(self, args: list[str], *_: object) -> None:
         data = args[1].strip('"').encode() if len(args) > 1 else b""
-        self.node(args[0]).ask(Errand("MsgProp", lambda node: node.propose(data)))
+        self.node(args[0]).ask(ForwardedRequest("MsgProp", lambda node: node.propose(data)))
 
     def do_propose_conf_change(self, args: list[str], options: Case, given: list[str]) -> None:
         changes, single = " ".join(given).split(), options.get("v1", ["false"])[0] == "true"
         transition = options.get("transition", ["auto"])[0]
-        self.node(args[0]).ask(Errand("MsgProp", lambda node: self._change(node, changes, single, transition)))
+        self.node(args[0]).ask(ForwardedRequest("MsgProp", lambda node: self._write(node, changes, single, transition)))
 
-    def _change(self, node: Node, changes: list[str], single: bool, transition: str) -> None:
+    def _write(self, node: Node, changes: list[str], single: bool, transition: str) -> None:
         """Theirs puts an empty entry where a change is not possible now, and nothing while it hands over."""
         core, configuration = node.core, node.core.configuration
-        if core._transfer.closes_log:
+        if core._transfer.in_progress:
             return
         pending = max(core.configuration_index, node.inherited) > core.applied_index
         try:
             if configuration is None or (pending and node.changes_checked):
-                raise Impossible("one change at a time")
+                raise InvalidChange("one change at a time")
             changed = _observed(_changed(configuration, changes, single, transition))
-        except Impossible:
+        except InvalidChange:
             node.propose(b"")
             return
         core._replication.reconfigure(changed)
@@ -209,7 +209,9 @@ class World:
 
     def do_transfer_leadership(self, _: list[str], options: Case, __: list[str]) -> None:
         successor = f"n{options['to'][0]}"
-        self.node(options["from"][0]).ask(Errand("MsgTransferLeader", lambda node: node.hand_over(successor)))
+        self.node(options["from"][0]).ask(
+            ForwardedRequest("MsgTransferLeader", lambda node: node.transfer_leadership(successor))
+        )
 
     def do_forget_leader(self, args: list[str], *_: object) -> None:
         node = self.node(args[0])
@@ -262,7 +264,7 @@ class World:
         core = node.core
         own = {"state": "Replicate", "match": core.durable_index, "next": core.durable_index + 1}
         others = {
-            str(number_of(name)): {"state": one.pace.capitalize(), "match": one.match, "next": one.next}
+            str(number_of(name)): {"state": one.state.capitalize(), "match": one.match, "next": one.next}
             for name, one in core.progress.items()
         }
         node.told["progress"] = {str(number_of(node.name)): own, **others} if core.role is Role.LEADER else {}
@@ -279,7 +281,7 @@ def _changed(configuration: Configuration, changes: list[str], single: bool, tra
         return leave_joint(configuration)
     voters, learners = target(configuration, changes)
     if single or (transition == "auto" and len(changes) == 1):
-        return change_directly(configuration, voters, learners)
+        return simple_change(configuration, voters, learners)
     return enter_joint(configuration, voters, learners, autoleave=transition != "explicit")
 
 
@@ -298,7 +300,7 @@ def kind_of(message: Mail) -> str:
             return "MsgSnap"
         case TimeoutNow():
             return "MsgTimeoutNow"
-        case Errand(kind=kind):
+        case ForwardedRequest(kind=kind):
             return kind
         case Persisted():
             return "MsgStorageAppendResp"

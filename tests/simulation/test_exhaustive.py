@@ -19,7 +19,7 @@ from chaos.exhaustive.member import (
     CONFIG,
     DEPOSED,
     ELECTED,
-    FIRST,
+    FIRST_ENTRY,
     LOST,
     OVERWRITTEN,
     OVERWRITTEN_IN_FLIGHT,
@@ -27,13 +27,13 @@ from chaos.exhaustive.member import (
     UNHEARD,
     Member,
 )
-from chaos.exhaustive.scopes import MILLION, SCOPES, TWO_LED, Scope
+from chaos.exhaustive.scopes import DEFAULT_SCOPE, SCOPES, FIGURE_8, Scope
 from chaos.exhaustive.search import REELECTED, Report, Search, explore
-from chaos.exhaustive.table import Move, Table
-from chaos.exhaustive.timeless import STORES, T_NS, LongestDice, clone, freeze, mirrored, rest
+from chaos.exhaustive.table import Move, StateSpace
+from chaos.exhaustive.timeless import STORES, T_NS, LongestRng, clone, freeze, mirrored, normalize
 from raft.core import Core, CoreConfig, Recovered
 from raft.effects import Effect, Persist, Role, Send
-from raft.events import Event, HandOver, Persisted, Proposal, Proposed, Received, Tick
+from raft.events import Event, TransferLeadership, Persisted, Proposal, Proposed, Received, Tick
 from raft.messages import Entry, HardState, Message
 from tests.support import raft_breaks
 
@@ -64,7 +64,7 @@ def test_no_state_of_a_scope_breaks_an_invariant(name: str) -> None:
     _is_not_weak(report, reached)
 
 
-@pytest.mark.parametrize("name", [*BEGUN, MILLION] if SOAK else [*BEGUN])
+@pytest.mark.parametrize("name", [*BEGUN, DEFAULT_SCOPE] if SOAK else [*BEGUN])
 def test_no_state_of_a_large_scope_breaks_an_invariant(name: str) -> None:
     """Their first levels; in a soak all of them, more than a million states in one."""
     least, reached = BEGUN.get(name, (1_000_000, {OVERWRITTEN: 100, REELECTED: 1_000, LOST: 10_000}))
@@ -97,9 +97,9 @@ def _forgotten_vote(patch: pytest.MonkeyPatch) -> None:
     """A restart keeps the term and loses the vote; there is no log store here that could forget to write it."""
     original = Core.__init__
 
-    def init(self: Core, config: CoreConfig, recovered: Recovered, dice: LongestDice, now_ns: int) -> None:
+    def init(self: Core, config: CoreConfig, recovered: Recovered, rng: LongestRng, now_ns: int) -> None:
         forgotten = replace(recovered, hard_state=HardState(recovered.hard_state.term, None))
-        original(self, config, forgotten, dice, now_ns)
+        original(self, config, forgotten, rng, now_ns)
 
     patch.setattr(Core, "__init__", init)
 
@@ -155,7 +155,7 @@ WALKS = Scope(
 
 
 def test_symmetric_states_share_a_key() -> None:
-    table = Table(SCOPES["candidacy"])
+    table = StateSpace(SCOPES["candidacy"])
     (one, two, three), spent = table.first
     after = [
         table.key(ring, 0) for move, _, ring, _ in table.moves((one, two, three), spent) if move[2][0] == "timeout"
@@ -165,7 +165,7 @@ def test_symmetric_states_share_a_key() -> None:
 
 
 def test_state_round_trips_through_its_key() -> None:
-    table = Table(WALKS)
+    table = StateSpace(WALKS)
     ring, _ = table.first
     random = Random(3)
     for _ in range(200):
@@ -189,8 +189,8 @@ def test_a_copy_of_a_core_is_independent_and_equal() -> None:
 
 
 def test_new_core_field_changes_the_fingerprint() -> None:
-    core = Core(CONFIG, Recovered(HardState(1, None), (FIRST,)), LongestDice(), 0)
-    rest(core, CONFIG)
+    core = Core(CONFIG, Recovered(HardState(1, None), (FIRST_ENTRY,)), LongestRng(), 0)
+    normalize(core, CONFIG)
     other = clone(core)
     other._elections.remembers_more = 1  # type: ignore[attr-defined]
     assert freeze(other) != freeze(core)
@@ -201,7 +201,7 @@ class Real:
 
     def __init__(self) -> None:
         self.now = dict.fromkeys(STORES, 0)
-        self.disk: dict[str, tuple[Entry, ...]] = dict.fromkeys(STORES, (FIRST,))
+        self.disk: dict[str, tuple[Entry, ...]] = dict.fromkeys(STORES, (FIRST_ENTRY,))
         self.hard = dict.fromkeys(STORES, HardState(1, None))
         self.writes: dict[str, list[Persist]] = {name: [] for name in STORES}
         self.held: dict[str, list[tuple[int, Send]]] = {name: [] for name in STORES}
@@ -221,7 +221,7 @@ class Real:
         )
         self.writes[name], self.held[name] = [], []
         recovered = Recovered(self.hard[name], self.disk[name])
-        self.cores[name] = Core(config, recovered, LongestDice(), self.now[name])
+        self.cores[name] = Core(config, recovered, LongestRng(), self.now[name])
 
     def do(self, name: str, event: str, other: str = "", message: Message | None = None) -> list[tuple[str, Message]]:
         """Let it happen; returns what left."""
@@ -236,7 +236,7 @@ class Real:
             case "silence":
                 return self._tick(name, state.leader_heard_ns + T_NS)
             case "beat":
-                return self._tick(name, replication.beat_deadline_ns)
+                return self._tick(name, replication.heartbeat_deadline_ns)
             case "announce":
                 return self._tick(name, replication.commit_deadline_ns)
             case "resign":
@@ -244,7 +244,7 @@ class Real:
             case "propose":
                 return self._step(name, Proposed(self.now[name], (Proposal(1, b"x"),)))
             case "hand over":
-                return self._step(name, HandOver(self.now[name], 1, other))
+                return self._step(name, TransferLeadership(self.now[name], 1, other))
             case "persist":
                 return self._persist(name)
         if event == "crash after a write":
@@ -259,10 +259,10 @@ class Real:
     def _step(self, name: str, event: Event) -> list[tuple[str, Message]]:
         left = []
         for effect in self.cores[name].step(event):
-            left += self._carry_out(name, effect)
+            left += self._execute(name, effect)
         return left
 
-    def _carry_out(self, name: str, effect: Effect) -> list[tuple[str, Message]]:
+    def _execute(self, name: str, effect: Effect) -> list[tuple[str, Message]]:
         if isinstance(effect, Persist):
             self.writes[name].append(effect)
         elif isinstance(effect, Send):
@@ -295,18 +295,18 @@ def test_random_walk_matches_three_real_cores() -> None:
     reached: Counter[str] = Counter()
     search = Search("walks", WALKS)
     for seed in range(24):
-        _walk(search, Random(seed), reached, TWO_LED if seed % 2 else ())
+        _walk(search, Random(seed), reached, FIGURE_8 if seed % 2 else ())
     least = {ELECTED: 60, OVERWRITTEN: 5, LOST: 5, COMMITTED: 100}
     assert {fact: reached[fact] for fact in least if reached[fact] < least[fact]} == {}
 
 
 def _walk(search: Search, random: Random, reached: Counter[str], script: tuple[str, ...]) -> None:
-    table, real = search.table, Real()
+    table, real = search.space, Real()
     ring, _ = table.first
     for number in range(120):
         moves = list(table.moves(ring, 0))
         if number < len(script):
-            moves = [each for each in moves if search.told(each[0]) == script[number]]
+            moves = [each for each in moves if search.describe_move(each[0]) == script[number]]
         else:
             moves = [each for each in moves if not _needs_young_clock(real, each[0][0], each[0][2][0])]
         weights = [_LIKELY.get(each[0][1] or each[0][2][0], 1) for each in moves]
@@ -317,15 +317,15 @@ def _walk(search: Search, random: Random, reached: Counter[str], script: tuple[s
         _agree(table, ring, real)
 
 
-def _do_the_same(table: Table, real: Real, move: Move, outcome: Outcome) -> None:
+def _do_the_same(table: StateSpace, real: Real, move: Move, outcome: Outcome) -> None:
     """The real core lets the same messages go."""
     who, _, (event, far, number) = move
-    messages = table.catalogue.messages
+    messages = table.member_states.messages
     left = real.do(
         _NAMES[who], event, _NAMES[(who + far) % 3] if far else "", messages[number] if event == "receive" else None
     )
     told = [(_NAMES[(who + 1) % 3], messages[each]) for each in outcome.to_next]
-    told += [(_NAMES[(who + 2) % 3], messages[each]) for each in outcome.to_before]
+    told += [(_NAMES[(who + 2) % 3], messages[each]) for each in outcome.to_previous]
     assert sorted(map(repr, told)) == sorted(map(repr, left))
 
 
@@ -340,17 +340,17 @@ def _needs_young_clock(real: Real, who: int, event: str) -> bool:
     if event == "timeout":
         return bool(real.writes[_NAMES[who]])
     if event in ("beat", "announce") and core.role is Role.LEADER:
-        due = replication.beat_deadline_ns if event == "beat" else replication.commit_deadline_ns
+        due = replication.heartbeat_deadline_ns if event == "beat" else replication.commit_deadline_ns
         return max(due, state.now_ns) >= min(replication._quorum_deadline_ns(), core._transfer.deadline_ns)
     return False
 
 
-def _agree(table: Table, ring: tuple[int, int, int], real: Real) -> None:
+def _agree(table: StateSpace, ring: tuple[int, int, int], real: Real) -> None:
     for name, place in zip(_NAMES, ring, strict=True):
-        core, view = real.cores[name], table.catalogue.views[table.places[place][0]]
+        core, view = real.cores[name], table.member_states.views[table.slots[place][0]]
         log = [(core.log.term_at(index), core.log.hash_at(index)) for index in range(1, core.last_index + 1)]
         assert list(view.log) == log
-        assert view.leads == (core.term if core.role is Role.LEADER else 0)
+        assert view.leader_term == (core.term if core.role is Role.LEADER else 0)
         assert len(view.disk) == len(real.disk[name])
         assert len(view.committed) >= core.commit_index
 
@@ -361,7 +361,7 @@ def test_shortest_path_replays_on_three_real_cores(monkeypatch: pytest.MonkeyPat
     report = explore("figure-8", SCOPES["figure-8"], 200_000)
     search = Search("again", SCOPES["figure-8"])
     search.begin_with((*SCOPES["figure-8"].begins_with, *report.path[:-1]))
-    last = [outcome for move, outcome, *_ in search.moves() if search.told(move) == report.path[-1]]
+    last = [outcome for move, outcome, *_ in search.moves() if search.describe_move(move) == report.path[-1]]
     assert last[0].violated is not None
     assert last[0].violated.invariant == "commit-own-term"
 

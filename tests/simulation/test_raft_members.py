@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from raft.changes import AddMember, Change, PromoteMember, RemoveMember
 from raft.configuration import members
 from raft.effects import ChangeRefused, Effect, MembersChanged, Role
@@ -37,11 +37,11 @@ class Operated(World):
     """Somebody removes replicas, takes them in again, and has them learn or vote."""
 
     def run(self, chaos_ns: int = 3_000 * MS) -> int:
-        self._at(50 * MS, "operator")
+        self._index(50 * MS, "operator")
         return super().run(chaos_ns)
 
     def _on_operator(self) -> None:
-        self._at(60 * MS, "operator")
+        self._index(60 * MS, "operator")
         able = [node for node in self.nodes.values() if node.up and node.paused_until <= self.now]
         leaders = [node for node in able if node.core.role is Role.LEADER]
         if not leaders:
@@ -62,7 +62,7 @@ class Operated(World):
             if name in configuration.observers and name in members(configuration):
                 self._ask(leader, PromoteMember(name))
             elif name not in members(configuration) and name not in configuration.addresses:
-                self._ask(leader, AddMember(name, f"{name}:1", observes=self.random.random() < 0.5))
+                self._ask(leader, AddMember(name, f"{name}:1", observer=self.random.random() < 0.5))
 
     def _ask(self, leader: Node, change: Change) -> None:
         self._calls += 1
@@ -81,9 +81,9 @@ class Operated(World):
             self.sometimes["removed replica restarted empty"] += 1
             self._crash(node)
             node.lost = True
-            node.disk = ForgettingDisk(self.random, torn=node.disk.torn)
+            node.disk = FaultyDisk(self.random, torn=node.disk.torn)
             node.view, node.cut_short = DiskView(), None
-            self._at(20 * MS, "restart", node)
+            self._index(20 * MS, "restart", node)
 
     def _missing(self) -> int:
         """While a change is under way nobody else may be lost: fewer voters survive less."""
@@ -92,12 +92,12 @@ class Operated(World):
             return len(self.names)
         return super()._missing()
 
-    def _carry_out(self, node: Node, effect: Effect, end_before: int) -> None:
+    def _execute(self, node: Node, effect: Effect, end_before: int) -> None:
         if isinstance(effect, MembersChanged):
             self.sometimes["change done"] += 1
         elif isinstance(effect, ChangeRefused):
             self.sometimes[f"change refused: {effect.code}"] += 1
-        super()._carry_out(node, effect, end_before)
+        super()._execute(node, effect, end_before)
 
 
 def test_membership_changes_under_faults_break_no_invariant() -> None:

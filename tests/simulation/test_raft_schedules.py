@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from tests.support.raft_breaks import BREAKS
+from tests.support.raft_breaks import MUTATIONS
 from tests.support.raft_invariants import Violation
 from tests.support.raft_schedule import World
 
@@ -106,11 +106,11 @@ def _find(seeds: Iterable[int], names: tuple[str, ...]) -> tuple[int, Violation]
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("break_it", BREAKS, ids=lambda each: each.__name__)
+@pytest.mark.parametrize("break_it", MUTATIONS, ids=lambda each: each.__name__)
 def test_mutation_is_caught(break_it: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     break_it(monkeypatch)
     first = BEGINS.get(break_it.__name__, 0)
-    found = _find(range(first, first + BREAK_SEEDS), BREAKS[break_it])
+    found = _find(range(first, first + BREAK_SEEDS), MUTATIONS[break_it])
     assert found is not None, f"{BREAK_SEEDS} schedules did not notice: {break_it.__doc__}"
 
 

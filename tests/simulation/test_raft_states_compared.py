@@ -12,7 +12,7 @@ import pytest
 
 from raft.effects import Role
 from raft.messages import Entry
-from raft.status import Standing
+from raft.status import ConsistencyStatus
 from tests.support.power_cluster import NAMES, PowerCluster, Replica
 
 SEEDS = int(os.environ.get("SKERRY_SEEDS", "30"))
@@ -41,21 +41,21 @@ class Watched:
     def __init__(self, seed: int, sometimes: Counter[str]) -> None:
         self.sometimes = sometimes
         self.cluster = PowerCluster(seed, torn=bool(seed % 2), digest_every=EVERY)
-        self._seen: dict[str, tuple[int, Standing]] = {}
+        self._seen: dict[str, tuple[int, ConsistencyStatus]] = {}
         self._bad: dict[str, int] = {}
         self._looks = 0
         self.random = self.cluster.random
 
-    def look(self) -> None:
+    def evaluate(self) -> None:
         for replica in self.cluster.replicas.values():
             if not replica.up:
-                if self._seen.get(replica.name, (0, Standing.OK))[1] is Standing.DIVERGED:
+                if self._seen.get(replica.name, (0, ConsistencyStatus.OK))[1] is ConsistencyStatus.DIVERGED:
                     self.sometimes["power lost while the state was given up"] += 1
                     self._seen.pop(replica.name)
                 continue
-            standing, before = replica.turns.digester.standing, self._seen.get(replica.name)
+            standing, before = replica.turns.digester.consistency, self._seen.get(replica.name)
             self._seen[replica.name] = replica.incarnation, standing
-            if standing is not Standing.DIVERGED or before == (replica.incarnation, standing):
+            if standing is not ConsistencyStatus.DIVERGED or before == (replica.incarnation, standing):
                 continue
             if before is None or before[0] != replica.incarnation:
                 self.sometimes["started with a state that was given up"] += 1
@@ -101,7 +101,7 @@ class Watched:
 
     def _well(self) -> bool:
         """Everybody is up with a state that may be used, and has the same; the load goes on."""
-        self.look()
+        self.evaluate()
         self._looks += 1
         if self._looks % 32:
             return False  # looking through the states takes longer than a step
@@ -110,7 +110,7 @@ class Watched:
         for one in replicas:
             if one.up and one.name in wrong:
                 self._note_snapshot(one)
-        usable = all(one.up and one.turns.digester.standing is Standing.OK for one in replicas)
+        usable = all(one.up and one.turns.digester.consistency is ConsistencyStatus.OK for one in replicas)
         return usable and len(wrong) in (0, len(replicas))
 
     def _note_snapshot(self, replica: Replica) -> None:

@@ -9,9 +9,9 @@ import functools
 
 import pytest
 
-from chaos.breaks import in_force
-from chaos.scenario.backend import Answer, Unanswered
-from chaos.scenario.library import load_scenario, scenarios
+from chaos.breaks import apply_mutations
+from chaos.scenario.backend import ApiResponse, NoResponse
+from chaos.scenario.library import load_scenario, builtin_scenarios
 from chaos.scenario.model import BUDGET, EVENTUALLY, SOMETIMES, parse_scenario
 from chaos.sim.api import SimApi
 from chaos.sim.scenarios import run_scenario
@@ -23,7 +23,7 @@ SPLIT = 'fault = "partition", groups = ["replica:n1", "replica:n2", "replica:n3"
 KILL_ALL = 'fault = "kill", target = "replicas"'
 SERVICE = 'jobs = 1, replicas = 2, kind = "service", command = ["/bin/sleep", "3600"], grace = 1'
 ZERO_BUDGETS = "expect.budget = {" + ", ".join(f"{name} = 0" for name in BUDGET) + "}"
-REAL_ASK = SimApi.ask
+REAL_ASK = SimApi.request
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def run(tmp_path_factory):
     def run(text, ask=REAL_ASK):
         scenario = parse_scenario(f'name = "test"\n{text}', "test.toml")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(SimApi, "ask", ask)
+            patch.setattr(SimApi, "request", ask)
             return run_scenario(scenario, out=tmp_path_factory.mktemp("trace"))
 
     return run
@@ -42,14 +42,14 @@ def run(tmp_path_factory):
 
 async def lose_a_write(api, replica, path, *, body=None, timeout_s):
     if path == "/v1/jobs" and body and body["request_id"].endswith(".n1.3"):
-        return Answer(200, {"index": 2, "version": 1})
+        return ApiResponse(200, {"index": 2, "version": 1})
     return await REAL_ASK(api, replica, path, body=body, timeout_s=timeout_s)
 
 
 async def lose_responses(api, replica, path, *, body=None, timeout_s):
     answer = await REAL_ASK(api, replica, path, body=body, timeout_s=timeout_s)
     if path == "/v1/jobs" and body:
-        raise Unanswered("timeout")
+        raise NoResponse("timeout")
     return answer
 
 
@@ -91,7 +91,7 @@ def test_every_budget_can_be_exceeded(run, name):
             {{ t = "3s", for = "20s", fault = "isolate", target = "agent:1" }},
         ]
         {ZERO_BUDGETS}"""
-    with in_force(["no-fencing"]):
+    with apply_mutations(["no-fencing"]):
         result = run(text, lose_a_write)
     assert result.verdict == "fail"
     assert f"{name} is {result.metrics[name]}, over its budget of 0" in result.reasons
@@ -156,7 +156,7 @@ def test_minority_leader_fails_when_every_node_is_cordoned(tmp_path, monkeypatch
             assert (await REAL_ASK(api, replica, f"/v1/nodes/{nodes.pop()}/cordon", body={}, timeout_s=1)).status == 200
         return await REAL_ASK(api, replica, path, **options)
 
-    monkeypatch.setattr(SimApi, "ask", cordon_first)
+    monkeypatch.setattr(SimApi, "request", cordon_first)
     result = run_scenario(load_scenario("minority-leader"), out=tmp_path)
     assert result.verdict == "fail"
     assert result.reasons[0].startswith("all-placed did not hold")
@@ -164,7 +164,7 @@ def test_minority_leader_fails_when_every_node_is_cordoned(tmp_path, monkeypatch
 
 
 def test_shipped_scenarios_require_allocations_during_the_fault():
-    assert all("placed-during-fault" in scenario.expect.sometimes for scenario in scenarios())
+    assert all("placed-during-fault" in scenario.expect.sometimes for scenario in builtin_scenarios())
 
 
 def test_run_leaves_no_allocation_running(tmp_path):

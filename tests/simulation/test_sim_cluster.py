@@ -9,14 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from chaos.scenario.backend import NotSent, Unanswered
+from chaos.scenario.backend import NotSent, NoResponse
 from chaos.sim.api import SimApi
 from chaos.sim.cluster import SimCluster
 from chaos.sim.host import ProcessHost
 from chaos.sim.links import CUT, Impairment
 from chaos.sim.swarm.configs import API_TOKEN, api_address
-from chaos.sim.swarm.guests import Guests
-from chaos.sim.swarm.oracle import leaderless, unlike
+from chaos.sim.swarm.guests import MembershipWorkload
+from chaos.sim.swarm.oracle import check_leader, check_replicas_equal
 from chaos.sim.swarm.profile import Profile, Transport, draw_profile
 from chaos.sim.world import World
 from scheduler.commands import VERSION
@@ -52,10 +52,10 @@ class Bed:
         """Index of an acknowledged job; 0 when it was not acknowledged."""
         job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/true"]}
         try:
-            answer = await self.api.ask(
+            answer = await self.api.request(
                 at, "/v1/jobs", body={"job": job, "request_id": f"r-{name}"}, timeout_s=timeout_s
             )
-        except (NotSent, Unanswered):
+        except (NotSent, NoResponse):
             return 0
         return answer.document["index"] if answer.status == 200 else 0
 
@@ -68,16 +68,18 @@ class Bed:
 
     async def leader(self, among: tuple[str, ...] = NAMES) -> str:
         """Whom all of these follow."""
-        await self.until(lambda: not leaderless(self.cluster.views(among), len(among)))
+        await self.until(lambda: not check_leader(self.cluster.views(among), len(among)))
         return str(self.cluster.views(among)[0].leader)
 
     async def alike(self) -> None:
         """All three have applied the same, to the same effect."""
-        await self.until(lambda: len(self.cluster.views(NAMES)) == 3 and not unlike(self.cluster.views(NAMES)))
+        await self.until(
+            lambda: len(self.cluster.views(NAMES)) == 3 and not check_replicas_equal(self.cluster.views(NAMES))
+        )
 
-    def knows(self, at: str, job: str) -> bool:
+    def has_group(self, at: str, job: str) -> bool:
         [view] = self.cluster.views([at])
-        return view.state.books.jobs.get(f"default/{job}") is not None
+        return view.state.store.jobs.get(f"default/{job}") is not None
 
     def cut_off(self, name: str) -> None:
         pairs = [pair for other in NAMES if other != name for pair in ((name, other), (other, name))]
@@ -99,7 +101,7 @@ def run(
                 told = await story(
                     Bed(world, cluster, SimApi(client, {n: api_address(n) for n in (*NAMES, *LATER)}, API_TOKEN))
                 )
-            assert [str(each) for each in cluster.ended] == []
+            assert [str(each) for each in cluster.unexpected_exits] == []
             return told
 
         async def ended() -> Any:
@@ -118,7 +120,7 @@ def test_three_replicas_elect_a_leader_and_commit_writes_sent_to_any_replica(tra
         for name in NAMES:
             assert await bed.submit(f"at-{name}", name)
         await bed.alike()
-        assert all(bed.knows(name, f"at-{other}") for name in NAMES for other in NAMES)
+        assert all(bed.has_group(name, f"at-{other}") for name in NAMES for other in NAMES)
 
     run(1, story, transport, policy)
 
@@ -132,11 +134,11 @@ def test_killed_leader_is_replaced_and_acknowledged_writes_survive(transport: Tr
         rest = tuple(name for name in NAMES if name != first)
         second = await bed.leader(rest)
         assert second != first
-        assert bed.knows(second, "before")
+        assert bed.has_group(second, "before")
         assert await bed.submit("between", rest[0])
         bed.cluster.boot(first)
         await bed.alike()
-        assert bed.knows(first, "between")
+        assert bed.has_group(first, "between")
 
     run(2, story, transport)
 
@@ -148,7 +150,7 @@ def test_leader_rejects_commands_from_a_newer_version() -> None:
         leader = await bed.leader()
         replicas = dict(bed.cluster._running())
         known = {name: VERSION for name in NAMES if name != leader}
-        await bed.until(lambda: replicas[leader].links.understood() == known)
+        await bed.until(lambda: replicas[leader].links.command_versions() == known)
         with pytest.raises(NotUpgraded):
             await replicas[leader].driver.propose(newer, timeout_s=1.0)
         assert await bed.submit("after", leader)
@@ -172,7 +174,7 @@ def test_when_all_lose_power_at_once_no_acknowledged_write_is_lost() -> None:
         assert await bed.submit("after", "n1", timeout_s=10.0), "longer than a read lease, before which nothing commits"
         await bed.alike()
         for number in acknowledged:
-            assert all(bed.knows(name, f"j{number}") for name in NAMES), f"j{number} was acknowledged"
+            assert all(bed.has_group(name, f"j{number}") for name in NAMES), f"j{number} was acknowledged"
         return len(acknowledged)
 
     counts = [run(seed, story) for seed in range(10, 16)]
@@ -190,9 +192,9 @@ def test_isolated_leader_acknowledges_nothing_and_rejoins_without_disruption(tra
         assert await bed.submit("together", rest[1])
         term = bed.cluster.views(rest)[0].term
         bed.cluster.heal("cut")
-        await bed.until(lambda: not leaderless(bed.cluster.views(NAMES), 3))
+        await bed.until(lambda: not check_leader(bed.cluster.views(NAMES), 3))
         await bed.alike()
-        assert bed.knows(lonely, "together")
+        assert bed.has_group(lonely, "together")
         views = bed.cluster.views(NAMES)
         assert {(view.leader, view.term) for view in views} == {(second, term)}, "the healthy leader stays"
 
@@ -209,7 +211,7 @@ def test_leader_with_a_hung_disk_steps_down_and_follows_after_recovery() -> None
         assert await bed.submit("meanwhile", rest[0])
         bed.cluster.disk_heal(hung, "hung-disk")
         await bed.alike()
-        assert bed.knows(hung, "meanwhile")
+        assert bed.has_group(hung, "meanwhile")
 
     run(4, story)
 
@@ -222,8 +224,8 @@ def test_replica_with_a_replaced_disk_catches_up_and_votes_again() -> None:
         bed.cluster.wipe("n3")
         bed.cluster.boot("n3")
         await bed.alike()
-        assert bed.knows("n3", "first")
-        await bed.until(lambda: bed.cluster._live["n3"].driver.core.votes)
+        assert bed.has_group("n3", "first")
+        await bed.until(lambda: bed.cluster._live["n3"].driver.core.is_voter)
         bed.cluster.crash("n1")
         await bed.leader(("n2", "n3"))
         assert await bed.submit("with-its-vote", "n2")
@@ -252,7 +254,7 @@ def test_both_transports_reach_the_same_state() -> None:
         for number in range(5):
             assert await bed.submit(f"j{number}", NAMES[number % 3])
         await bed.alike()
-        jobs = bed.cluster.views(["n1"])[0].state.books.jobs
+        jobs = bed.cluster.views(["n1"])[0].state.store.jobs
         return {f"j{number}": jobs.get(f"default/j{number}").version for number in range(5)}  # type: ignore[union-attr]
 
     assert run(7, story, "direct") == run(7, story, "http") == dict.fromkeys((f"j{n}" for n in range(5)), 1)
@@ -278,7 +280,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
     async def story(bed: Bed) -> None:
         cluster, asked, over = bed.cluster, [], False
         cluster.removable += NAMES
-        guests = Guests(bed.api, cluster)
+        guests = MembershipWorkload(bed.api, cluster)
 
         async def write() -> list[str]:
             while not over:
@@ -293,7 +295,7 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
         pairs = [(one, other) for one in everybody for other in everybody if one != other]
         cluster.impair("loss", pairs, Impairment(loss=0.1))
         for come, go in zip(LATER, NAMES, strict=True):
-            guests.come(come)
+            guests.add(come)
             await bed.until(lambda come=come: come in voters(cluster, come))
             leader = await bed.until(cluster.leader) if go != NAMES[-1] else go
             cluster.crash(leader)
@@ -302,12 +304,12 @@ def test_replacing_every_member_under_faults_loses_no_acknowledged_write() -> No
             if go == NAMES[-1]:
                 over = True
                 acknowledged = await writes
-            guests.go(go)
+            guests.remove(go)
             assert await guests.settled(60)
         assert len(acknowledged) > 10
         await bed.leader(LATER)
         assert voters(cluster, "g1") == LATER
-        assert all(bed.knows("g1", name) for name in acknowledged)
+        assert all(bed.has_group("g1", name) for name in acknowledged)
 
     run(5, story)
 

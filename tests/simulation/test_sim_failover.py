@@ -12,7 +12,7 @@ from statistics import median
 import pytest
 
 from raft.errors import SkerryError
-from scheduler.forwarding import PROPOSE, ProposeCall, encode_call
+from scheduler.forwarding import PROPOSE, ProposeRequest, encode_request
 from tests.support.failovers import Trio, failovers
 from tests.support.sim_cluster import quiet
 
@@ -61,7 +61,9 @@ def test_invalid_forwarded_proposals_are_rejected_without_a_failover() -> None:
         follower = next(replica for name, replica in trio.live.items() if name != leader)
         for data in ("dc000263c0", "9207c0", ""):
             try:
-                await follower.proposals.ask(leader, PROPOSE, encode_call(ProposeCall(bytes.fromhex(data), 1000)), 1)
+                await follower.proposals.call_leader(
+                    leader, PROPOSE, encode_request(ProposeRequest(bytes.fromhex(data), 1000)), 1
+                )
             except SkerryError as error:
                 codes.append(error.code)
 

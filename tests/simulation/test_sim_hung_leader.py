@@ -25,7 +25,7 @@ def told(world: World, node: str, kind: str) -> list[tuple[int, dict[str, Any]]]
     """(milliseconds, fields) of one replica's events, in its own order."""
     return [
         (record[3] >> 16, record[5])
-        for life, records in world.recording.lives.items()
+        for life, records in world.recording.records_by_process.items()
         for record in records
         if life[0] == node and record[4] == kind
     ]

@@ -77,7 +77,7 @@ def test_a_replica_catches_up_though_the_log_outruns_its_snapshot() -> None:
         for _ in range(300):
             trio.world.run_for(0.1)
             progress = leader.driver.core.progress[away]
-            outrun = max(outrun, progress.outrun)
+            outrun = max(outrun, progress.snapshot_restarts)
             if progress.match >= leader.driver.core.commit_index - 30:
                 break
         else:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from chaos.sim.host import Process, ProcessHost
+from chaos.sim.host import SimProcess, ProcessHost
 from chaos.sim.world import World
 from tests.support.sim_pair import PORT, MessagePair
 
@@ -19,7 +19,7 @@ async def forever() -> None:
 
 def test_process_killed_mid_step_has_no_further_effect() -> None:
     heard: list[str] = []
-    crashed: list[Process] = []
+    crashed: list[SimProcess] = []
 
     async def main(host: ProcessHost) -> None:
         loop = asyncio.get_running_loop()
@@ -42,7 +42,7 @@ def test_process_killed_mid_step_has_no_further_effect() -> None:
     with World(1) as world:
         crashed.append(world.host("a").spawn("main", main))
         world.run_for(5)
-        records = [fields["text"] for life in world.recording.lives.values() for *_, fields in life]
+        records = [fields["text"] for life in world.recording.records_by_process.values() for *_, fields in life]
     assert heard == ["finally"], "the end of the world runs it, and nothing before"
     assert records == ["before"]
 

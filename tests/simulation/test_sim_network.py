@@ -25,28 +25,28 @@ def kind(request: pytest.FixtureRequest) -> type[Pair]:
 
 @pytest.mark.parametrize("seed", range(12))
 def test_everything_arrives_once_and_in_order_however_bad_the_links_are(kind: type[Pair], seed: int) -> None:
-    dice = Random(seed)
-    with World(seed, policy=dice.choice(("fifo", "random", "pct")), loss=dice.random() * 0.1) as world:
+    rng = Random(seed)
+    with World(seed, policy=rng.choice(("fifo", "random", "pct")), loss=rng.random() * 0.1) as world:
         pair = kind(world)
         pair.start()
         sent: dict[str, list[int]] = {"a": [], "b": []}
         for step in range(60):
             name = f"fault {step}"
             impairment = Impairment(
-                cut=dice.random() < 0.2,
-                loss=dice.random() * 0.4,
-                delay_ns=dice.randrange(200 * MS),
-                jitter_ns=dice.randrange(50 * MS),
-                bytes_per_s=dice.choice((0, 0, 5_000)),
+                cut=rng.random() < 0.2,
+                loss=rng.random() * 0.4,
+                delay_ns=rng.randrange(200 * MS),
+                jitter_ns=rng.randrange(50 * MS),
+                bytes_per_s=rng.choice((0, 0, 5_000)),
             )
-            chosen = dice.sample(pair.pairs(), dice.randint(1, 2))
-            world.network.impair(name, chosen, impairment, routes=dice.random() < 0.3)
+            chosen = rng.sample(pair.pairs(), rng.randint(1, 2))
+            world.network.impair(name, chosen, impairment, routes=rng.random() < 0.3)
             for side in ("a", "b"):
-                numbers = [step * 10 + each for each in range(dice.randrange(4))]
+                numbers = [step * 10 + each for each in range(rng.randrange(4))]
                 sent[side] += numbers
                 pair.send(side, *numbers)
-            world.run_for(dice.random() * 0.3)
-            if dice.random() < 0.8:
+            world.run_for(rng.random() * 0.3)
+            if rng.random() < 0.8:
                 world.network.heal(name)
         world.network.heal_all()
         world.run_for(200)

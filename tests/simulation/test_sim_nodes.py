@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from agents.pressure import STAYS_S
-from chaos.breaks import BREAKS
+from agents.pressure import TAINT_HOLD_S
+from chaos.breaks import MUTATIONS
 from chaos.sim.links import CUT
 from chaos.sim.swarm.kinds import SANDBOXER_STEPS
-from chaos.sim.syscalls import STEPS
+from chaos.sim.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from tests.support.sim_cluster import REPLICAS, SimCluster, quiet
 from tests.support.sim_nodes import events_of, sim_run, truth_spans
@@ -124,7 +124,7 @@ def test_node_with_a_full_disk_keeps_its_allocations_and_gets_no_new_ones() -> N
         cluster.until(lambda: len(cluster.running()) == 5)
         assert full.running() == [("default/old.0", old[0])]
         full.host.disks.free()
-        world.run_for(STAYS_S + 5)
+        world.run_for(TAINT_HOLD_S + 5)
         cluster.submit("newer", *FOREVER, replicas=4)
         cluster.until(lambda: len(full.running()) > 1)
         assert full.failures == []
@@ -154,11 +154,11 @@ def test_an_isolated_nodes_singleton_is_fenced_before_its_replacement_starts(see
         cluster.heal()
         world.run_for(5.0)
         assert [each[2] for each in cluster.running()] == [where]
-        assert cluster.store.refused == 0
+        assert cluster.store.rejected == 0
 
 
 def test_without_fencing_the_kernels_show_two_processes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = BREAKS["no-fencing"]
+    broken = MUTATIONS["no-fencing"]
     monkeypatch.setattr(f"{broken.module}.{broken.function}", broken.replacement)
     with World(0, policy="random") as world:
         cluster = SimCluster(world, nodes=3)
@@ -179,7 +179,7 @@ def test_a_paused_machine_may_run_two_processes_but_has_no_second_effect() -> No
         world.run_for(3.0)
         before = cluster.store.accepted
         cluster.nodes[name].resume()
-        cluster.until(lambda: cluster.store.refused)
+        cluster.until(lambda: cluster.store.rejected)
         assert cluster.store.accepted >= before
         cluster.until(lambda: [each[1] > epoch for each in cluster.running()] == [True])
         refused = [fields for fields in cluster.effects() if not fields["accepted"]]
@@ -231,7 +231,7 @@ def test_the_same_seed_gives_the_same_trace_of_the_whole_cluster() -> None:
 
 
 def test_fuzzer_covers_every_sandboxer_crash_point() -> None:
-    assert len(STEPS) == SANDBOXER_STEPS
+    assert len(CRASH_POINTS) == SANDBOXER_STEPS
 
 
 def test_periodic_job_runs_on_schedule_across_a_leader_change() -> None:

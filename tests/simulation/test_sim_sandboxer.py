@@ -9,8 +9,8 @@ import pytest
 
 from agents.sandbox_client import SandboxClient, SandboxerGone, SandboxerRefused
 from agents.sandboxer import adoption
-from chaos.sim.processes import Traits
-from chaos.sim.syscalls import STEPS
+from chaos.sim.processes import KernelFeatures
+from chaos.sim.syscalls import CRASH_POINTS
 from chaos.sim.world import World
 from tests.support.sim_nodes import WEB, Bed, assignment, events_of, sim_run, until_exit
 
@@ -67,7 +67,7 @@ def test_oom_kill_is_reported(oom_groups) -> None:
         return await until_exit(client, WEB, 10)
 
     with World(4) as world:
-        bed = Bed(world, traits=Traits(oom_groups=oom_groups))
+        bed = Bed(world, traits=KernelFeatures(oom_groups=oom_groups))
         ended = bed.drive(work)
         assert (ended.exit.reason, ended.exit.signal) == ("oom", 9)
 
@@ -116,7 +116,7 @@ def test_adopted_workload_status_is_correct_or_unknown(pidfd_exit_info) -> None:
     known = 0
     for seed in range(8):
         with World(seed) as world:
-            bed = Bed(world, traits=Traits(pidfd_exit_info=pidfd_exit_info))
+            bed = Bed(world, traits=KernelFeatures(pidfd_exit_info=pidfd_exit_info))
             start_then_crash(bed, assignment(*sim_run("1000", 7)))
             ended = bed.drive(adopt)
             assert ended.exit.code in (7, None)
@@ -154,7 +154,7 @@ def test_trusting_pids_alone_signals_unrelated_processes(monkeypatch) -> None:
         await asyncio.sleep(1.0)
         return record
 
-    monkeypatch.setattr(adoption, "judged", trusting)
+    monkeypatch.setattr(adoption, "classify_process", trusting)
     claimed = harmed = 0
     for seed in range(20):
         with World(seed) as world:
@@ -168,7 +168,7 @@ def test_trusting_pids_alone_signals_unrelated_processes(monkeypatch) -> None:
     assert harmed
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize("step", CRASH_POINTS)
 def test_sandboxer_crash_mid_step_leaves_no_untracked_process(step) -> None:
     async def start(client: SandboxClient):
         with contextlib.suppress(SandboxerGone):

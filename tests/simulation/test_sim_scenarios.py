@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.scenario.library import load_scenario, scenarios
+from chaos.scenario.library import load_scenario, builtin_scenarios
 from chaos.scenario.model import parse_scenario
 from chaos.sim.scenarios import run_scenario
 from chaos.trace.check import check_directory
 from chaos.trace.explain import explain_directory
 
-NAMES = [scenario.name for scenario in scenarios()]
+NAMES = [scenario.name for scenario in builtin_scenarios()]
 
 BROKEN_PROMISE = """
 name = "short-timeout"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.sim.lives import LIFE
+from chaos.sim.lives import INCARNATION
 from chaos.sim.world import World
 from cluster.settings import RaftSection
 from scheduler.state import submission
@@ -26,7 +26,7 @@ def silence() -> Iterator[None]:
 
 
 def told(world: World, node: str, kind: str) -> list[dict[str, Any]]:
-    lives = world.recording.lives
+    lives = world.recording.records_by_process
     return [record[5] for life, records in lives.items() for record in records if life[0] == node and record[4] == kind]
 
 
@@ -41,11 +41,11 @@ def breaks_on(monkeypatch: pytest.MonkeyPatch) -> dict[str, bool]:
     odd: dict[str, bool] = {}
     original = submission.submit
 
-    def submit(books: Any, index: int, command: Any) -> Any:
-        host = LIFE.get().host.name
+    def submit(store: Any, index: int, command: Any) -> Any:
+        host = INCARNATION.get().host.name
         if odd.get(host) and command.job.workload.job.startswith("odd"):
             command = replace(command, request_id=f"by {host}")
-        return original(books, index, command)
+        return original(store, index, command)
 
     monkeypatch.setattr(submission, "submit", submit)
     return odd
@@ -96,5 +96,5 @@ def test_diverged_state_is_replaced_and_its_agents_reconnect_elsewhere(
         assert len({row["digest"] for row in status["replicas"]}) == 1
         assert ("default/one.0", epoch, where) in cluster.running(), "it was never without a lease"
         assert len(cluster.running()) == 2 + EVERY
-        assert cluster.store.refused == 0
+        assert cluster.store.rejected == 0
         assert not world.loop.failures

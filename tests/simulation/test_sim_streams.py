@@ -14,7 +14,7 @@ from chaos.sim.links import CUT
 from chaos.sim.world import World
 from raft.errors import OutcomeUnknown
 from skerry.errors import Unreachable
-from skerry.stream import StreamsOut
+from skerry.stream import StreamPool
 from tests.support.sim_cluster import REPLICAS, SimCluster, quiet
 
 JOBS, AT_ONCE = 120, 12
@@ -37,21 +37,21 @@ class Submitter:
 
     async def run(self, machine: Any) -> None:
         async with machine.network.client() as client:
-            streams = StreamsOut(client, "t")
+            streams = StreamPool(client, "t")
             await asyncio.gather(*(self._in_turn(streams, f"j{number}") for number in range(JOBS)))
             await streams.close()
 
-    async def _in_turn(self, streams: StreamsOut, name: str) -> None:
+    async def _in_turn(self, streams: StreamPool, name: str) -> None:
         async with self._turns:
             await self._submit(streams, name)
 
-    async def _submit(self, streams: StreamsOut, name: str) -> None:
+    async def _submit(self, streams: StreamPool, name: str) -> None:
         job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/true"]}
         body = msgspec.json.encode({"job": job, "request_id": f"r-{name}"})
         for attempt in count():
             try:
                 async with asyncio.timeout(2):
-                    stream = await streams.to(f"{self._order[attempt % 3]}:7200")
+                    stream = await streams.get(f"{self._order[attempt % 3]}:7200")
                     assert stream is not None, "every replica serves streams"
                     answered = await stream.call("POST", "/v1/jobs", body)
             except (Unreachable, OutcomeUnknown, TimeoutError):

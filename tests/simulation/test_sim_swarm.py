@@ -16,7 +16,7 @@ import pytest
 
 from chaos.sim.swarm.campaign import Campaign
 from chaos.sim.swarm.plan import draw_plan, plan_from_builtins
-from chaos.sim.swarm.repro import Wanted
+from chaos.sim.swarm.repro import RunOptions
 from chaos.sim.swarm.run import run_plan, runner
 from chaos.trace.check import check_directory
 
@@ -30,7 +30,7 @@ BUSY = 1
 
 def test_fresh_seeds_pass_all_checkers():
     with runner() as run:
-        report = Campaign(run, Wanted(), say=print).carry_out(range(FIRST, FIRST + SEEDS))
+        report = Campaign(run, RunOptions(), say=print).run_seeds(range(FIRST, FIRST + SEEDS))
     assert [failed.repro for failed in report.failures] == [], report.failures
     assert report.medians["virtual_s"] >= 20
     assert report.ranges["agents"][0] >= 4
@@ -92,7 +92,7 @@ def test_a_seeds_trace_can_be_written_and_checked_by_itself(tmp_path):
 def test_campaign_does_not_leak_memory_between_seeds():
     objects = []
     with runner() as run:
-        campaign = Campaign(run, Wanted(), say=print)
+        campaign = Campaign(run, RunOptions(), say=print)
         for seed in range(FIRST, FIRST + 4):
             campaign.run_seed(seed)
             objects.append(len(gc.get_objects()))

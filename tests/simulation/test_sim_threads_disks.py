@@ -166,7 +166,7 @@ def survivors(torn: bool, crash: Callable[[SimHost], None], seed: int) -> list[b
 
 def test_kill_keeps_unsynced_data_and_power_loss_drops_it() -> None:
     def kill(host: SimHost) -> None:
-        host.end(host.lives[0])
+        host.terminate(host.incarnations[0])
 
     assert survivors(False, kill, 1) == [b"b" * 2000, b"b" * 2000]
     assert survivors(False, SimHost.power_off, 1) == [b"a" * 2000, b"-"]

@@ -18,7 +18,7 @@ import structlog
 from aiohttp import web
 
 from chaos.sim.host import ProcessHost
-from chaos.sim.messages import MessageEnd, dial, listen
+from chaos.sim.messages import MessageEndpoint, dial, listen
 from chaos.sim.report import Deadlock
 from chaos.sim.sockets import NetLoop
 from chaos.sim.world import World
@@ -81,7 +81,7 @@ async def wait(future: asyncio.Future[Any]) -> Any:
 
 @pytest.mark.parametrize("policy", POLICIES)
 def test_messages_arrive_in_order_both_ways(policy: Any) -> None:
-    def serve(end: MessageEnd) -> None:
+    def serve(end: MessageEndpoint) -> None:
         async def answer() -> None:
             while True:
                 end.send(await end.receive() * 2, 8)
@@ -206,7 +206,7 @@ def test_logs_are_captured_and_library_errors_count_as_failures() -> None:
         await asyncio.sleep(1)
         logging.getLogger("library").error("broken %s", "pipe")
         log.error("last words")
-        host.machine.end(host.incarnation)
+        host.machine.terminate(host.incarnation)
         log.error("from the dead")
 
     with World(7, log_level="warning") as world:

@@ -22,29 +22,29 @@ from hypothesis.stateful import (
 
 from agents.reconcile import Reconciler
 from scheduler import commands, dimensions
-from scheduler.engine.drafts import draft
+from scheduler.engine.drafts import make_plan
 from scheduler.evaluations import due_ms, pending
 from scheduler.explain import explain
 from scheduler.lifecycle import LIVE
 from scheduler.model import (
-    ONCE,
+    NO_CRON,
     Capacity,
     Exit,
     LabelSelector,
-    Neighbours,
-    NeighbourTerm,
+    PodAffinityRules,
+    PodAffinityTerm,
     NodeTerm,
     Requirement,
-    Rules,
+    PlacementRules,
     SpreadConstraint,
     Taint,
     TaintEffect,
-    Timetable,
+    CronSchedule,
     Toleration,
 )
-from scheduler.state import State, evicting
+from scheduler.state import FSM, evicting
 from scheduler.state.snapshot import FrozenState
-from scheduler.telling import Told
+from scheduler.telling import DesiredStateTracker
 from tests.support.scheduler_world import BAD, LOST, OK, OOM, STOPPED, job
 from tests.support.state_views import whole
 
@@ -77,12 +77,12 @@ TOLERATIONS = (
     (), (Toleration("dedicated", "Exists", effect="NoExecute", seconds=2), Toleration("dedicated", "Exists")),
     (), (Toleration("dedicated", "Exists"),),
 )  # fmt: skip
-MINUTELY = Timetable("* * * * *")
+MINUTELY = CronSchedule("* * * * *")
 RULES = {
-    3: Rules(neighbours=Neighbours(apart=(NeighbourTerm("skerry/node", near("x", "y")),))),
-    4: Rules(spread=(SpreadConstraint("skerry/node", label_selector=near("x", "y")),)),
-    5: Rules(node_terms=(NodeTerm((Requirement("disk", "NotIn", ("b",)),)),)),
-} | dict.fromkeys((0, 1, 2, 6), Rules())
+    3: PlacementRules(pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("skerry/node", near("x", "y")),))),
+    4: PlacementRules(spread=(SpreadConstraint("skerry/node", label_selector=near("x", "y")),)),
+    5: PlacementRules(node_terms=(NodeTerm((Requirement("disk", "NotIn", ("b",)),)),)),
+} | dict.fromkeys((0, 1, 2, 6), PlacementRules())
 
 
 PROFILES = ("", "spread", "binpack", "balanced", "fragmentation", "another-package's")
@@ -93,13 +93,13 @@ class RandomCommands(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.state, self.twin = State(), State()
-        self.restarted = State()
+        self.state, self.mirror_of = FSM(), FSM()
+        self.restarted = FSM()
         """Becomes now and then what is read back from a frozen `state`."""
         self.held: tuple[FrozenState, bytes] | None = None
         self.now_ms = 1_000
         self.sequence = 0
-        self.ledger: dict[Booking, dict[str, Any]] = {}
+        self.cache: dict[Booking, dict[str, Any]] = {}
         """(allocation, epoch) → node, requests, ports of what was bound and not released."""
         self.quota: dict[str, int] = {}
         self.capacity: dict[str, Capacity] = {}
@@ -109,14 +109,14 @@ class RandomCommands(RuleBasedStateMachine):
         self.boots: dict[str, tuple[str, str]] = {}
         self.granted: dict[tuple[str, str], tuple[bytes, int, int, str]] = {}
         self.requests = 0
-        self.agents: dict[str, tuple[int, Told, Reconciler]] = {}
+        self.agents: dict[str, tuple[int, DesiredStateTracker, Reconciler]] = {}
         """By node: index of the registration, what its agent was told, and what that made of it."""
         self.seen: Counter[str] = Counter()
 
     def apply(self, command: commands.Command) -> Any:
         data = commands.encode(command)
         index = self.state.index + 1
-        result, twin = self.state.apply(index, 1, data), self.twin.apply(index, 1, data)
+        result, twin = self.state.apply(index, 1, data), self.mirror_of.apply(index, 1, data)
         assert result == twin == self.restarted.apply(index, 1, data)
         self._follow(result, command)
         return result
@@ -142,26 +142,26 @@ class RandomCommands(RuleBasedStateMachine):
             key = (fields["allocation"], fields["epoch"])
             if fields["do"] == "bind":
                 assert isinstance(command, commands.Plan)
-                assert not [other for other in self.ledger if other[0] == key[0]], "one live attempt an allocation"
-                self.ledger[key] = fields
+                assert not [other for other in self.cache if other[0] == key[0]], "one live attempt an allocation"
+                self.cache[key] = fields
                 self._fits(fields["node"], fields["requests"])
                 self._is_within_quota(fields["requests"])
             else:
                 assert may_release, "only a node's report or reboot frees capacity"
-                assert self.ledger.pop(key)["node"] == fields["node"]
+                assert self.cache.pop(key)["node"] == fields["node"]
 
     def _fits(self, node: str, asked: dict[str, int]) -> None:
-        capacity = dimensions.shown(self.capacity[node])
+        capacity = dimensions.capacity_fields(self.capacity[node])
         factors = dict(zip(("cpu_millicores", "memory_bytes"), self.percent[self.pool_of[node]], strict=True))
         for key, amount in asked.items():
-            booked = sum(fields["requests"].get(key, 0) for fields in self.ledger.values() if fields["node"] == node)
+            booked = sum(fields["requests"].get(key, 0) for fields in self.cache.values() if fields["node"] == node)
             assert amount == 0 or 100 * booked <= capacity.get(key, 0) * factors.get(key, 100), (
                 f"{node} is over its {key}"
             )
             assert amount <= capacity.get(key, 0), "overcommit makes no node larger for one request"
 
     def _taken(self) -> dict[str, int]:
-        asked = [fields["requests"] for fields in self.ledger.values()]
+        asked = [fields["requests"] for fields in self.cache.values()]
         totals = {name: sum(each.get(key, 0) for each in asked) for name, key in REQUESTS.items()}
         return {name: total for name, total in {**totals, "allocations": len(asked)}.items() if total}
 
@@ -175,10 +175,10 @@ class RandomCommands(RuleBasedStateMachine):
     def limit(self, name: str, most: int, remove: bool) -> None:
         """The quota of everybody's namespace changes; what runs there stays."""
         most = most % 7 if name == "allocations" else most
-        held = dict(self.ledger)
+        held = dict(self.cache)
         put, gone = ({}, (name,)) if remove else ({name: most}, ())
         assert not self.apply(commands.SetNamespace("default", put, gone, 0, self.now_ms)).code
-        assert self.ledger == held
+        assert self.cache == held
         self.quota.pop(name, None)
         self.quota.update(put)
 
@@ -186,18 +186,18 @@ class RandomCommands(RuleBasedStateMachine):
           memory=st.sampled_from([None, 100, 120, 200]), remove=st.booleans())  # fmt: skip
     def overcommit(self, pool: str, cpu: int | None, memory: int | None, remove: bool) -> None:
         """Nodes offer more, or less, than they did; what is placed stays."""
-        held, before = dict(self.ledger), self.percent[pool]
+        held, before = dict(self.cache), self.percent[pool]
         command = commands.RemovePool(pool, self.now_ms) if remove else commands.SetPool(pool, cpu, memory, self.now_ms)
         assert not self.apply(command).code
-        assert self.ledger == held
+        assert self.cache == held
         self.percent[pool] = (100, 100) if remove else (cpu or before[0], memory or before[1])
 
     @rule(namespace=st.sampled_from(["", "default"]), profile=st.sampled_from(PROFILES))
     def choose(self, namespace: str, profile: str) -> None:
         """New work is placed by another profile, perhaps one that this replica lacks; what is placed stays."""
-        held = dict(self.ledger)
+        held = dict(self.cache)
         assert not self.apply(commands.SetProfile(namespace, profile, self.now_ms)).code
-        assert self.ledger == held
+        assert self.cache == held
 
     @rule()
     def reserve(self) -> None:
@@ -210,11 +210,11 @@ class RandomCommands(RuleBasedStateMachine):
           pool=st.sampled_from(["default", "default", "gpu"]))  # fmt: skip
     def register(self, node: str, cpu: int, memory: int, pids: int, boot: str, incarnation: str, pool: str) -> None:
         rebooted = node in self.boots and self.boots[node][0] != boot
-        held = [key for key, fields in self.ledger.items() if fields["node"] == node]
+        held = [key for key, fields in self.cache.items() if fields["node"] == node]
         capacity = Capacity(cpu, memory, pids, cpu, EXTENDED[memory % len(EXTENDED)])
         self.apply(commands.RegisterNode(node, incarnation, boot, capacity, "full", "", "", self.now_ms, pool=pool))
         self.capacity[node], self.boots[node], self.pool_of[node] = capacity, (boot, incarnation), pool
-        assert [key for key in held if key in self.ledger] == ([] if rebooted else held)
+        assert [key for key in held if key in self.cache] == ([] if rebooted else held)
 
     @rule(
         name=jobs,
@@ -235,7 +235,7 @@ class RandomCommands(RuleBasedStateMachine):
                    tolerations=TOLERATIONS[memory % len(TOLERATIONS)],
                    rules=RULES[cpu % 7], udp=(80,) if cpu % 5 == 1 else (), pids=40 if cpu % 4 == 2 else 10,
                    storage_bytes=3 * memory if cpu % 4 == 1 else 0, extended=ASKED[memory % len(ASKED)],
-                   cron=MINUTELY if kind == "batch" and cpu % 2 else ONCE, gang=memory % 5 == 4,
+                   cron=MINUTELY if kind == "batch" and cpu % 2 else NO_CRON, gang=memory % 5 == 4,
                    pool=("default", "default", "default", "gpu", "all")[(cpu + memory) % 5])  # fmt: skip
         request = f"r{self.requests}"
         result = self.apply(commands.SubmitJob(spec, request, expected, self.now_ms))
@@ -250,7 +250,7 @@ class RandomCommands(RuleBasedStateMachine):
         body, index, version, outcome = self.granted[key]
         command = commands.decode(body)
         assert isinstance(command, commands.SubmitJob)
-        record = self.state.books.jobs.by_id[f"default/{key[0]}"]
+        record = self.state.store.jobs.by_id[f"default/{key[0]}"]
         if key[1] not in record.requests:
             return
         before = record.version
@@ -273,8 +273,8 @@ class RandomCommands(RuleBasedStateMachine):
 
     @rule(absent=st.lists(nodes, max_size=1), limit=st.integers(1, 8))
     def schedule(self, absent: list[str], limit: int) -> None:
-        made = draft(self.state, self.now_ms, limit=limit, absent=absent)
-        assert made == draft(self.twin, self.now_ms, limit=limit, absent=absent)
+        made = make_plan(self.state, self.now_ms, limit=limit, absent=absent)
+        assert made == make_plan(self.mirror_of, self.now_ms, limit=limit, absent=absent)
         result = self.apply(commands.Plan(made.placements, "n1", "random", self.now_ms))
         assert result.refused == (), "a plan for the present state is never refused"
 
@@ -306,31 +306,31 @@ class RandomCommands(RuleBasedStateMachine):
         placement = commands.Placement(f"default/{name}.{ordinal}", attempt, version, node, generation)
         self.apply(commands.Plan((placement,) * copies, "n2", "random", self.now_ms))
 
-    @precondition(lambda self: self.ledger)
+    @precondition(lambda self: self.cache)
     @rule(pick=st.integers(0, 10**6), end=st.sampled_from((None, *ENDS)), old=st.booleans())
     def report(self, pick: int, end: Exit | None, old: bool) -> None:
-        allocation, epoch = sorted(self.ledger)[pick % len(self.ledger)]
-        node = self.ledger[allocation, epoch]["node"]
+        allocation, epoch = sorted(self.cache)[pick % len(self.cache)]
+        node = self.cache[allocation, epoch]["node"]
         self.sequence += 1
         status = commands.AllocationStatus(
             allocation, epoch, -1 if old else self.sequence, "running" if end is None else "exited", 7, "cg", end
         )
         result = self.apply(commands.ReportStatus(node, self.boots[node][1], (status,), self.now_ms))
         assert (result.applied, result.stale) == ((0, 1) if old else (1, 0))
-        assert ((allocation, epoch) in self.ledger) == (old or end is None)
+        assert ((allocation, epoch) in self.cache) == (old or end is None)
 
     @rule(node=nodes, name=jobs, ordinal=st.integers(0, 5), epoch=st.integers(1, 60), exited=st.booleans())
     def report_anything(self, node: str, name: str, ordinal: int, epoch: int, exited: bool) -> None:
         key = (f"default/{name}.{ordinal}", min(epoch, self.state.index))  # nobody knows an epoch that is to come
-        if key in self.ledger and self.ledger[key]["node"] == node:
+        if key in self.cache and self.cache[key]["node"] == node:
             return
         self.sequence += 1
         status = commands.AllocationStatus(
             *key, self.sequence, "exited" if exited else "running", 7, "cg", OK if exited else None
         )
-        before = dict(self.ledger)
+        before = dict(self.cache)
         result = self.apply(commands.ReportStatus(node, self.boots.get(node, ("", "?"))[1], (status,), self.now_ms))
-        assert self.ledger == before
+        assert self.cache == before
         if result.unknown:
             stops = self.apply(commands.StopUnknown(node, result.unknown, self.now_ms)).stops
             assert stops == result.unknown
@@ -346,7 +346,7 @@ class RandomCommands(RuleBasedStateMachine):
     @rule(data=st.binary(max_size=30))
     def garbage(self, data: bytes) -> None:
         index = self.state.index + 1
-        for state in (self.state, self.twin, self.restarted):
+        for state in (self.state, self.mirror_of, self.restarted):
             assert state.apply(index, 1, data).code == "bad-command"
 
     @rule()
@@ -374,11 +374,11 @@ class RandomCommands(RuleBasedStateMachine):
     @rule()
     def evict(self) -> None:
         """What tolerates a taint for a time leaves when that is over, and none of it is left then."""
-        slots = list(self.state.books.nodes.evicting)
-        command, _ = evicting.due(self.state.books, self.now_ms, slots)
+        slots = list(self.state.store.nodes.evicting)
+        command, _ = evicting.eviction_due(self.state.store, self.now_ms, slots)
         if command is not None:
             self.seen["evict"] += len(self.apply(command).changes)
-            assert evicting.due(self.state.books, self.now_ms, slots)[0] is None
+            assert evicting.eviction_due(self.state.store, self.now_ms, slots)[0] is None
 
     @rule(
         before_ms=st.sampled_from([0, 1_000, 50_000, 10**9]),
@@ -388,26 +388,26 @@ class RandomCommands(RuleBasedStateMachine):
     def collect(self, before_ms: int, keep: int, at_once: int) -> None:
         result = self.apply(commands.Collect(before_ms, keep, at_once, self.now_ms))
         for name in result.jobs:
-            assert not [key for key in self.ledger if key[0].startswith(f"{name}.")], "what is booked is not garbage"
+            assert not [key for key in self.cache if key[0].startswith(f"{name}.")], "what is booked is not garbage"
             for key in [key for key in self.granted if f"default/{key[0]}" == name]:
                 del self.granted[key]
             self.seen["collect"] += 1
 
     @invariant()
     def the_twins_agree(self) -> None:
-        assert self.state.digest() == self.twin.digest() == self.restarted.digest()
+        assert self.state.digest() == self.mirror_of.digest() == self.restarted.digest()
         if self.state.index % 16 == 0:
             assert whole(self.restarted) == whole(self.state)
 
     @invariant()
     def a_namespace_has_what_its_live_attempts_have(self) -> None:
         for state in (self.state, self.restarted):
-            assert state.books.namespaces.usage.of("default") == self._taken()
+            assert state.store.namespaces.usage.of("default") == self._taken()
 
     @invariant()
     def what_is_booked_is_what_the_ledger_says(self) -> None:
         for shown in self.state.nodes():
-            held = [fields for fields in self.ledger.values() if fields["node"] == shown["id"]]
+            held = [fields for fields in self.cache.values() if fields["node"] == shown["id"]]
             for key, amount in shown["allocated"].items():
                 assert amount == sum(fields["requests"].get(key, 0) for fields in held)
             ports = [port for fields in held for port in fields["ports"]]
@@ -418,14 +418,14 @@ class RandomCommands(RuleBasedStateMachine):
 
     @invariant()
     def the_queues_hold_exactly_what_the_rule_says(self) -> None:
-        books = self.state.books
-        for record in books.jobs:
+        store = self.state.store
+        for record in store.jobs:
             for ordinal in range(len(record.newest)):
-                wanted = due_ms(record, books.attempts, ordinal) is not None
-                assert wanted == (ordinal in record.waiting)
-            assert bool(len(record.waiting)) == (record.id in books.jobs.waiting)
-        ready = {item.allocation for item in pending(self.twin, self.now_ms)}
-        assert not ready & {allocation for allocation, _ in self.ledger}
+                wanted = due_ms(record, store.attempts, ordinal) is not None
+                assert wanted == (ordinal in record.pending)
+            assert bool(len(record.pending)) == (record.id in store.jobs.pending)
+        ready = {item.allocation for item in pending(self.mirror_of, self.now_ms)}
+        assert not ready & {allocation for allocation, _ in self.cache}
 
     @invariant()
     def each_node_is_told_to_run_or_to_stop_everything_it_holds(self) -> None:
@@ -433,7 +433,7 @@ class RandomCommands(RuleBasedStateMachine):
             assignments, stops = self.state.desired_for(node)
             told = {(item.allocation, item.epoch) for item in assignments}
             ordered = {(item.allocation, item.epoch) for item in stops}
-            held = {key for key, fields in self.ledger.items() if fields["node"] == node}
+            held = {key for key, fields in self.cache.items() if fields["node"] == node}
             assert not told & ordered
             assert told <= held
             assert held <= told | ordered
@@ -447,21 +447,21 @@ class RandomCommands(RuleBasedStateMachine):
             registered = state.registration(node).registered_index
             index, told, agent = self.agents.get(node, (0, None, Reconciler()))
             if index != registered:
-                told = Told(state, node, 0, takes_changes=number != 1)
-            wanted = told.next() if told.is_news() else None
+                told = DesiredStateTracker(state, node, 0, takes_changes=number != 1)
+            wanted = told.next() if told.has_changes() else None
             if wanted is not None:
-                agent.desired(wanted)
+                agent.apply_desired(wanted)
                 self.seen["told a change" if wanted.since else "told all"] += 1
             self.agents[node] = registered, told, agent
             assignments, stops = state.desired_for(node)
             for known, due in ((agent._assignments, assignments), (agent._stops, stops)):
-                over = {} if wanted is not None else {key: known[key] for key in known if key not in self.ledger}
+                over = {} if wanted is not None else {key: known[key] for key in known if key not in self.cache}
                 assert known == over | {(item.allocation, item.epoch): item for item in due}
 
     @invariant()
     def counts_add_up_and_every_job_can_be_explained(self) -> None:
-        for record in self.state.books.jobs:
-            live = sum(1 for allocation, _ in self.ledger if allocation.startswith(f"{record.id}."))
+        for record in self.state.store.jobs:
+            live = sum(1 for allocation, _ in self.cache if allocation.startswith(f"{record.id}."))
             assert record.live == live == sum(record.per_node.values())
             found = explain(self.state, record.id, self.now_ms)
             assert found is not None
@@ -480,47 +480,45 @@ def test_random_histories_keep_the_invariants() -> None:
     )
 
 
-def _step(walk: RandomCommands, dice: random.Random) -> None:
+def _step(walk: RandomCommands, rng: random.Random) -> None:
     """One action, weighted so that work is placed, ends and is refused about equally often."""
-    node, name = dice.choice(NODES), dice.choice(JOBS)
-    match dice.choices(range(20), weights=(1, 3, 1, 6, 6, 8, 1, 1, 3, 1, 1, 1, 1, 1, 1, 3, 2, 2, 1, 4))[0]:
+    node, name = rng.choice(NODES), rng.choice(JOBS)
+    match rng.choices(range(20), weights=(1, 3, 1, 6, 6, 8, 1, 1, 3, 1, 1, 1, 1, 1, 1, 3, 2, 2, 1, 4))[0]:
         case 0:
-            boot, incarnation = dice.choice(["b1", "b1", "b2"]), dice.choice(["i1", "i1", "i2"])
-            walk.register(node=node, cpu=dice.randrange(900), memory=dice.randrange(900), pids=dice.randrange(10, 40),
-                          boot=boot, incarnation=incarnation, pool=dice.choice(["default"] * 3 + ["gpu"]))  # fmt: skip
+            boot, incarnation = rng.choice(["b1", "b1", "b2"]), rng.choice(["i1", "i1", "i2"])
+            walk.register(node=node, cpu=rng.randrange(900), memory=rng.randrange(900), pids=rng.randrange(10, 40),
+                          boot=boot, incarnation=incarnation, pool=rng.choice(["default"] * 3 + ["gpu"]))  # fmt: skip
         case 1:
-            walk.submit(name=name, replicas=dice.randrange(6), cpu=dice.randrange(0, 300), memory=dice.randrange(300),
-                        ports=dice.choice([[], [], [80], [81]]), kind=dice.choice(["service", "batch"]),
-                        policy=dice.choice(["OnFailure", "Never"]), expected=-1)  # fmt: skip
+            walk.submit(name=name, replicas=rng.randrange(6), cpu=rng.randrange(0, 300), memory=rng.randrange(300),
+                        ports=rng.choice([[], [], [80], [81]]), kind=rng.choice(["service", "batch"]),
+                        policy=rng.choice(["OnFailure", "Never"]), expected=-1)  # fmt: skip
         case 2:
             walk.stop(name=name)
         case 3:
-            walk.schedule(absent=[node] if dice.random() < 0.3 else [], limit=dice.randrange(1, 5))
+            walk.schedule(absent=[node] if rng.random() < 0.3 else [], limit=rng.randrange(1, 5))
         case 4:
-            walk.plan_blindly(node=node, limit=dice.randrange(1, 6))
-        case 5 if walk.ledger:
-            walk.report(pick=dice.randrange(10**6), end=dice.choice((None, None, *ENDS)), old=dice.random() < 0.2)
+            walk.plan_blindly(node=node, limit=rng.randrange(1, 6))
+        case 5 if walk.cache:
+            walk.report(pick=rng.randrange(10**6), end=rng.choice((None, None, *ENDS)), old=rng.random() < 0.2)
         case 6:
-            walk.cordon(node=node, state=dice.choice(["ready", "ready", "cordoned"]))
+            walk.cordon(node=node, state=rng.choice(["ready", "ready", "cordoned"]))
         case 7 if walk.granted:
-            walk.submit_again(pick=dice.randrange(10**6), later=dice.randrange(5000))
+            walk.submit_again(pick=rng.randrange(10**6), later=rng.randrange(5000))
         case 8:
-            walk.wait(by_ms=dice.choice([1, 1000, 40_000]))
+            walk.wait(by_ms=rng.choice([1, 1000, 40_000]))
         case 10:
             walk.restart()
         case 11:
-            walk.label(
-                node=node, key=dice.choice(["disk", "zone"]), value=dice.choice("ab"), remove=dice.random() < 0.4
-            )
+            walk.label(node=node, key=rng.choice(["disk", "zone"]), value=rng.choice("ab"), remove=rng.random() < 0.4)
         case 12:
-            walk.taint(node=node, effect=dice.choice(list(TaintEffect)), remove=dice.random() < 0.6)
+            walk.taint(node=node, effect=rng.choice(list(TaintEffect)), remove=rng.random() < 0.6)
         case 13:
             walk.collect(
-                before_ms=dice.choice([0, walk.now_ms]), keep=dice.choice([0, 2, 100]), at_once=dice.randrange(1, 6)
+                before_ms=rng.choice([0, walk.now_ms]), keep=rng.choice([0, 2, 100]), at_once=rng.randrange(1, 6)
             )
         case 14:
             walk.limit(
-                name=dice.choice(["cpu", "memory", "allocations"]), most=dice.randrange(900), remove=dice.random() < 0.6
+                name=rng.choice(["cpu", "memory", "allocations"]), most=rng.randrange(900), remove=rng.random() < 0.6
             )
         case 15:
             walk.reserve()
@@ -528,20 +526,20 @@ def _step(walk: RandomCommands, dice: random.Random) -> None:
             walk.start(name=name)
         case 17:
             walk.overcommit(
-                pool=dice.choice(["default", "gpu"]), cpu=dice.choice([None, 100, 150, 333]),
-                memory=dice.choice([100, 120, 200]), remove=dice.random() < 0.2,
+                pool=rng.choice(["default", "gpu"]), cpu=rng.choice([None, 100, 150, 333]),
+                memory=rng.choice([100, 120, 200]), remove=rng.random() < 0.2,
             )  # fmt: skip
         case 18:
-            walk.choose(namespace=dice.choice(["", "default"]), profile=dice.choice(PROFILES))
-        case 19 if walk.ledger:
-            node = dice.choice([fields["node"] for fields in walk.ledger.values()])
+            walk.choose(namespace=rng.choice(["", "default"]), profile=rng.choice(PROFILES))
+        case 19 if walk.cache:
+            node = rng.choice([fields["node"] for fields in walk.cache.values()])
             walk.taint(node=node, effect=TaintEffect.NO_EXECUTE, remove=False)
             walk.wait(by_ms=3000)
             walk.evict()
             walk.taint(node=node, effect=TaintEffect.NO_EXECUTE, remove=True)
         case _:
-            walk.report_anything(node=node, name=name, ordinal=dice.randrange(6), epoch=dice.randrange(1, 99),
-                                 exited=dice.random() < 0.5)  # fmt: skip
+            walk.report_anything(node=node, name=name, ordinal=rng.randrange(6), epoch=rng.randrange(1, 99),
+                                 exited=rng.random() < 0.5)  # fmt: skip
 
 
 INVARIANTS = (
@@ -566,11 +564,11 @@ OUTCOMES = ("bind", "release", "restart", "collect", "reserve", "evict", "run", 
 def test_long_seeded_walks_keep_the_invariants_and_reach_every_outcome() -> None:
     seen: Counter[str] = Counter()
     for seed in range(32):
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         walk = RandomCommands()
-        walk.begin(cpu=dice.randrange(300, 900), replicas=4, ask=dice.randrange(50, 250))
+        walk.begin(cpu=rng.randrange(300, 900), replicas=4, ask=rng.randrange(50, 250))
         for _ in range(120):
-            _step(walk, dice)
+            _step(walk, rng)
             for holds in INVARIANTS:
                 holds(walk)
         seen += walk.seen

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from scheduler import commands
-from scheduler.state import State, clients, locks
+from scheduler.state import FSM, clients, locks
 from tests.support.scheduler_world import job
 
 LOCKS = ("a", "b", "c")
@@ -23,8 +23,8 @@ class Walk:
     """Two states that get the same commands, one of them replaced by what it was frozen as now and then."""
 
     def __init__(self, seed: int) -> None:
-        self.dice = Random(seed)
-        self.state, self.restarted = State(), State()
+        self.rng = Random(seed)
+        self.state, self.restarted = FSM(), FSM()
         self.now_ms = 1_000
         self.sessions: list[str] = []
         self.over: list[str] = []
@@ -50,7 +50,7 @@ class Walk:
         return result
 
     def ask(self, command: Any, session: str | None = None) -> Any:
-        session = session or self.dice.choice(self.sessions)
+        session = session or self.rng.choice(self.sessions)
         self.serials[session] += 1
         once = commands.Once(session, self.serials[session], command)
         result = self.apply(once)
@@ -62,8 +62,8 @@ class Walk:
         self.sessions.append(self.apply(commands.OpenSession(5_000, "", self.now_ms)).session)
 
     def end(self) -> None:
-        gone = self.dice.sample(self.sessions, self.dice.randint(1, min(3, len(self.sessions))))
-        again = self.dice.sample(self.over, min(1, len(self.over)))
+        gone = self.rng.sample(self.sessions, self.rng.randint(1, min(3, len(self.sessions))))
+        again = self.rng.sample(self.over, min(1, len(self.over)))
         self.apply(commands.EndSessions((*again, *gone), "expired", self.now_ms))
         self.sessions = [session for session in self.sessions if session not in gone]
         self.over += gone
@@ -71,7 +71,7 @@ class Walk:
             self.lines[lock] = [session for session in line if session not in gone]
 
     def acquire(self) -> None:
-        lock, waits = self.dice.choice(LOCKS), self.dice.random() < 0.7
+        lock, waits = self.rng.choice(LOCKS), self.rng.random() < 0.7
         once, result = self.ask(commands.AcquireLock(lock, waits, self.now_ms))
         line = self.lines[lock]
         if once.session in line:
@@ -83,7 +83,7 @@ class Walk:
             line.append(once.session)
 
     def release(self) -> None:
-        lock = self.dice.choice(LOCKS)
+        lock = self.rng.choice(LOCKS)
         once, result = self.ask(commands.ReleaseLock(lock, self.now_ms))
         line = self.lines[lock]
         if once.session in line:
@@ -102,7 +102,7 @@ class Walk:
         """An old request comes once more: it gets its first answer, and changes nothing."""
         if not self.asked:
             return
-        once, first = self.dice.choice(self.asked)
+        once, first = self.rng.choice(self.asked)
         result = self.apply(once)
         assert result.changes == ()
         if once.session in self.sessions:
@@ -114,11 +114,11 @@ class Walk:
 
     def restart(self) -> None:
         data = b"".join(self.state.freeze().chunks())
-        self.restarted = State()
+        self.restarted = FSM()
         self.restarted.restore(self.state.index, self.state.term, [data])
 
-    def holds(self) -> None:
-        table = self.state.books.locks
+    def is_valid(self) -> None:
+        table = self.state.store.locks
         shown = {row.lock: [row.session, *row.waiting] for row in table.named}
         assert shown == {lock: line for lock, line in self.lines.items() if line}
         assert {session: set(of) for session, of in table.of_session.items()} == {
@@ -127,7 +127,7 @@ class Walk:
             if any(session in line for line in self.lines.values())
         }
         for state in (self.state, self.restarted):
-            newest_first = [row.session for row in state.books.clients.opened_after(0)]
+            newest_first = [row.session for row in state.store.clients.opened_after(0)]
             assert newest_first == self.sessions[::-1], "or a new leader would not find all that it has to end"
 
 
@@ -135,12 +135,12 @@ class Walk:
 def test_locks_have_one_holder_and_retried_requests_apply_once(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(STEPS):
-        act = walk.dice.choices(
+        act = walk.rng.choices(
             (walk.open, walk.end, walk.acquire, walk.release, walk.submit, walk.again, walk.restart),
             weights=(4, 2, 20, 12, 2, 12, 2),
         )[0]
         (act if walk.sessions else walk.open)()
-        walk.holds()
+        walk.is_valid()
     outcomes = ("held", "waiting", "released", "left", "lock-held", "lock-not-held", "lock-asked-already")
     assert [outcome for outcome in (*outcomes, "repeated", "repeated too late") if not walk.seen[outcome]] == []
 
@@ -153,7 +153,7 @@ def test_request_older_than_the_window_is_rejected_and_not_reapplied() -> None:
     walk.serials[first.session] += clients.WINDOW - 2
     walk.ask(commands.ReleaseLock("b", 0))  # takes the first one's place
     assert walk.apply(first).code == "answer-forgotten"
-    assert walk.state.books.locks.get("a") is None
+    assert walk.state.store.locks.get("a") is None
 
 
 def test_lock_is_granted_once_when_several_sessions_end_together() -> None:

@@ -37,7 +37,7 @@ class RandomLosses(RandomCommands):
         result = self.apply(commands.NodesLost((loss,), "n1", self.now_ms))
         assert bool(result.lost) == (not stale and not entry.lost_index)
         if result.lost:
-            self.forsaken.update(dict.fromkeys(key for key, held in self.ledger.items() if held["node"] == node))
+            self.forsaken.update(dict.fromkeys(key for key, held in self.cache.items() if held["node"] == node))
             self.seen["lost"] += 1
 
     @rule(node=nodes)
@@ -52,7 +52,7 @@ class RandomLosses(RandomCommands):
         result = self.apply(commands.RemoveNode(node, self.now_ms))
         assert result.ok == (entry is not None and entry.lost_index > 0)
         if result.ok:
-            assert not [key for key, held in self.ledger.items() if held["node"] == node]
+            assert not [key for key, held in self.cache.items() if held["node"] == node]
             for known in (self.boots, self.capacity, self.pool_of):
                 del known[node]
             self.seen["removed"] += 1
@@ -78,21 +78,21 @@ class RandomLosses(RandomCommands):
                 continue
             key = (fields["allocation"], fields["epoch"])
             if fields["do"] == "bind":
-                others = [other for other in self.ledger if other[0] == key[0]]
+                others = [other for other in self.cache if other[0] == key[0]]
                 assert all(other in self.forsaken for other in others), "only what was on a lost node is replaced"
-                self.ledger[key] = fields
+                self.cache[key] = fields
                 self._fits(fields["node"], fields["requests"])
                 self.seen["replaced"] += bool(others)
             else:
-                assert self.ledger.pop(key)["node"] == fields["node"]
+                assert self.cache.pop(key)["node"] == fields["node"]
                 self.forsaken.pop(key, None)
 
-    @precondition(lambda self: self.ledger)
+    @precondition(lambda self: self.cache)
     @rule(pick=st.integers(0, 10**6), end=st.sampled_from((None, *ENDS)), old=st.booleans())
     def report(self, pick: int, end: Exit | None, old: bool) -> None:
         """What a lost node says counts only once it is back."""
-        allocation, epoch = sorted(self.ledger)[pick % len(self.ledger)]
-        node = self.ledger[allocation, epoch]["node"]
+        allocation, epoch = sorted(self.cache)[pick % len(self.cache)]
+        node = self.cache[allocation, epoch]["node"]
         self.sequence += 1
         state = "running" if end is None else "exited"
         status = commands.AllocationStatus(allocation, epoch, self.sequence, state, 7, "cg", end)
@@ -102,7 +102,7 @@ class RandomLosses(RandomCommands):
             assert result.code == "node-lost"
         else:
             assert result.applied == 1
-            assert ((allocation, epoch) in self.ledger) == (end is None)
+            assert ((allocation, epoch) in self.cache) == (end is None)
 
     @rule(node=nodes, boot=st.sampled_from(["b1", "b1", "b1", "b2"]), incarnation=st.sampled_from(["i1", "i1", "i2"]))
     def come_back(self, node: str, boot: str, incarnation: str) -> None:
@@ -121,16 +121,16 @@ class RandomLosses(RandomCommands):
 
     @invariant()
     def the_queues_hold_exactly_what_the_rule_says(self) -> None:
-        books = self.state.books
-        for record in books.jobs:
+        store = self.state.store
+        for record in store.jobs:
             for ordinal in range(len(record.newest)):
-                wanted = due_ms(record, books.attempts, ordinal) is not None
-                assert wanted == (ordinal in record.waiting)
+                wanted = due_ms(record, store.attempts, ordinal) is not None
+                assert wanted == (ordinal in record.pending)
 
     @invariant()
     def counts_add_up_and_every_job_can_be_explained(self) -> None:
-        for record in self.state.books.jobs:
-            live = sum(1 for allocation, _ in self.ledger if allocation.startswith(f"{record.id}."))
+        for record in self.state.store.jobs:
+            live = sum(1 for allocation, _ in self.cache if allocation.startswith(f"{record.id}."))
             assert record.live == live == sum(record.per_node.values())
             found = explain(self.state, record.id, self.now_ms)
             assert found is not None
@@ -147,8 +147,8 @@ class RandomLosses(RandomCommands):
             entry = self.state.registration(node)
             assert entry is not None
             if entry.lost_index:
-                held = [key for key, fields in self.ledger.items() if fields["node"] == node]
-                assert sorted(self.state.unsure_on(node)) == sorted(held)
+                held = [key for key, fields in self.cache.items() if fields["node"] == node]
+                assert sorted(self.state.unknown_attempts_on(node)) == sorted(held)
 
 
 def test_random_node_losses_keep_the_invariants() -> None:

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 import pytest
 
-from chaos.breaks import BREAKS
-from chaos.sim.swarm.campaign import quietly
-from chaos.sim.swarm.catching import Catch, Hunt, hunt, markdown
-from chaos.sim.swarm.knobs import KNOBS, drawn, turned
+from chaos.breaks import MUTATIONS
+from chaos.sim.swarm.campaign import without_gc
+from chaos.sim.swarm.catching import MutationScore, Detection, run_until_caught, markdown
+from chaos.sim.swarm.knobs import KNOBS, draw_knobs, override_knobs
 from chaos.sim.swarm.plan import draw_plan
 from chaos.sim.swarm.run import runner
 from raft import quorum
@@ -34,8 +34,8 @@ SEEDS_MAX = 25
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", QUICK)
 def test_mutation_is_caught_by_its_checker_and_seed_is_clean_without_it(name: str) -> None:
-    found = hunt(BREAKS[name], 0, runner, SEEDS_MAX)
-    assert found.seed is not None, f"{SEEDS_MAX} seeds did not show {BREAKS[name].checker}"
+    found = run_until_caught(MUTATIONS[name], 0, runner, SEEDS_MAX)
+    assert found.seed is not None, f"{SEEDS_MAX} seeds did not show {MUTATIONS[name].checker}"
     assert found.clean
 
 
@@ -48,7 +48,7 @@ def test_unregistered_minority_quorum_bug_is_caught(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.timeout(900)
 def test_plan_without_pod_affinity_recheck_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(planning, "check_constraints", lambda books, job, node: None)
+    monkeypatch.setattr(planning, "check_constraints", lambda store, job, node: None)
     assert "affinity-rules" in _violated(range(5_017, 5_017 + SEEDS_MAX))
 
 
@@ -65,16 +65,21 @@ def _violated(seeds: Iterable[int], *breaks: str) -> set[str]:
     with runner(breaks) as run:
         for seed in seeds:
             plan = draw_plan(seed, "direct")
-            failures = quietly(lambda plan=plan: run(plan, False)).failures
+            failures = without_gc(lambda plan=plan: run(plan, False)).failures
             if failures:
                 return {failure.checker for failure in failures}
     return set()
 
 
 def test_docs_table_shows_missed_mutations_and_keeps_other_rows() -> None:
-    caught = Catch("a", "x", "why", (Hunt(0, 4, 5, clean=True), Hunt(1, 1, 1, clean=True), Hunt(2, 9, 8, clean=True)))
-    missed = Catch("b", "y", "why", (Hunt(0, None, 500), Hunt(1, 1, 1, clean=True)))
-    dirty = Catch("c", "z", "why", (Hunt(0, 4, 5, clean=False),))
+    caught = MutationScore(
+        "a",
+        "x",
+        "why",
+        (Detection(0, 4, 5, clean=True), Detection(1, 1, 1, clean=True), Detection(2, 9, 8, clean=True)),
+    )
+    missed = MutationScore("b", "y", "why", (Detection(0, None, 500), Detection(1, 1, 1, clean=True)))
+    dirty = MutationScore("c", "z", "why", (Detection(0, 4, 5, clean=False),))
     before = (
         "| `double-vote` | old | `x` | 3 | 1 |\n| `no-such-break` | old | `x` | 3 | 1 |\n| `a` | old | `x` | 3 | 1 |"
     )
@@ -88,9 +93,9 @@ def test_docs_table_shows_missed_mutations_and_keeps_other_rows() -> None:
 
 def test_some_seeds_shrink_limits_and_restore_them() -> None:
     before = [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS]
-    seen = {knob for seed in range(40) for knob in drawn(seed)}
+    seen = {knob for seed in range(40) for knob in draw_knobs(seed)}
     assert seen == set(KNOBS)
-    seed = next(seed for seed in range(40) if KNOBS[0] in drawn(seed))
-    with turned(seed):
-        assert getattr(importlib.import_module(KNOBS[0].module), KNOBS[0].name) == drawn(seed)[KNOBS[0]]
+    seed = next(seed for seed in range(40) if KNOBS[0] in draw_knobs(seed))
+    with override_knobs(seed):
+        assert getattr(importlib.import_module(KNOBS[0].module), KNOBS[0].name) == draw_knobs(seed)[KNOBS[0]]
     assert [getattr(importlib.import_module(knob.module), knob.name) for knob in KNOBS] == before

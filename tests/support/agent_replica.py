@@ -39,7 +39,7 @@ class ReplicaHalf:
     def __init__(self, name: str = "n1", cluster_id: str = "cluster-1") -> None:
         self.name = name
         self.cluster_id = cluster_id
-        self.confirms = True
+        self.confirm = True
         self.commits = True
         self.refusal: SessionRefused | None = None
         self.index = 100
@@ -140,7 +140,7 @@ class ReplicaHalf:
             async for message in socket:
                 if message.type is not WSMsgType.BINARY:
                     break
-                await self._hear(socket, decode_frame(message.data).body)
+                await self._on_message(socket, decode_frame(message.data).body)
         finally:
             if self._socket is socket:
                 self._socket = None
@@ -148,7 +148,7 @@ class ReplicaHalf:
             await self._tell()
         return socket
 
-    async def _hear(self, socket: web.WebSocketResponse, body: SessionMessage) -> None:
+    async def _on_message(self, socket: web.WebSocketResponse, body: SessionMessage) -> None:
         match body:
             case AgentHello():
                 self.hellos.append(body)
@@ -166,7 +166,7 @@ class ReplicaHalf:
             case Heartbeat():
                 self.beats.append(body)
                 self.beaten_ns.append(time.clock_gettime_ns(time.CLOCK_BOOTTIME))
-                if self.confirms:
+                if self.confirm:
                     await self.say(HeartbeatConfirmed(body.number, self.index, self.lease_ms, self.registration))
             case Status():
                 self.statuses.append(body)

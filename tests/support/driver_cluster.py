@@ -11,9 +11,9 @@ from zlib import crc32
 
 import msgspec
 
-from chaos.disk import ForgettingDisk, ForgettingFile
+from chaos.disk import FaultyDisk, FaultyFile
 from cluster.clock import SystemClock
-from cluster.dice import SeededDice
+from cluster.dice import SeededRng
 from raft.core import CoreConfig
 from raft.driver import Driver
 from raft.effects import Role
@@ -27,7 +27,7 @@ PATIENCE_S = 20.0
 class HangingFile:
     """A file whose sync waits at its disk's gate."""
 
-    def __init__(self, disk: HangingDisk, file: ForgettingFile) -> None:
+    def __init__(self, disk: HangingDisk, file: FaultyFile) -> None:
         self._disk = disk
         self._file = file
 
@@ -42,7 +42,7 @@ class HangingFile:
 class HangingDisk:
     """A disk that can be told to hang: while `gate` is not set, no sync of files opened here returns."""
 
-    def __init__(self, disk: ForgettingDisk) -> None:
+    def __init__(self, disk: FaultyDisk) -> None:
         self.disk = disk
         self.gate = threading.Event()
         self.gate.set()
@@ -131,7 +131,7 @@ class Replica:
             disk,
             node_id=name,
             cluster_name="test",
-            dice=SeededDice(f"{name}/{disk.operations}"),
+            rng=SeededRng(f"{name}/{disk.operations}"),
             segment_bytes=SEGMENT_BYTES,
         )
         config = CoreConfig(id=name, store_id=self.store.store_id, peers=cluster.names, **cluster.config)
@@ -140,7 +140,7 @@ class Replica:
             store=self.store,
             transport=_Transport(cluster, self),
             clock=SystemClock(),
-            dice=SeededDice(f"core/{name}/{disk.operations}"),
+            rng=SeededRng(f"core/{name}/{disk.operations}"),
             machine=self.machine,
             observer=self.observer,
         )
@@ -164,9 +164,7 @@ class DriverCluster:
         self.names = names or ("n1", "n2", "n3")
         self.config: dict[str, Any] = dict(config or {})
         self.cuts: set[tuple[str, str]] = set()
-        self.disks = {
-            name: HangingDisk(ForgettingDisk(Random(name), capacity_bytes=capacity_bytes)) for name in self.names
-        }
+        self.disks = {name: HangingDisk(FaultyDisk(Random(name), capacity_bytes=capacity_bytes)) for name in self.names}
         self.replicas: dict[str, Replica] = {}
 
     async def __aenter__(self) -> DriverCluster:
@@ -242,7 +240,7 @@ class DriverCluster:
     def followers(self, leader: Replica) -> list[Replica]:
         return [replica for replica in self.replicas.values() if replica is not leader]
 
-    async def in_step(self, leader: Replica) -> list[Replica]:
+    async def replicating_followers(self, leader: Replica) -> list[Replica]:
         """The followers, once each holds the leader's log on its disk; until then it is sent one message at a time."""
         followers = self.followers(leader)
         last = leader.driver.core.last_index

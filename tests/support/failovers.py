@@ -13,7 +13,7 @@ import structlog
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chaos.sim.host import Process
+from chaos.sim.host import SimProcess
 from chaos.sim.links import MS
 from chaos.sim.world import World
 from cluster.settings import RaftSection
@@ -48,7 +48,7 @@ class Trio:
         """True times of acknowledged writes."""
         self.writing = False
         self.command: Callable[[], Command] = lambda: SetNodeState("nobody", "ready", 0)
-        self._processes: dict[str, Process] = {}
+        self._processes: dict[str, SimProcess] = {}
 
     def start(self, *names: str) -> None:
         """Start these, or the three at once."""

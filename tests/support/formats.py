@@ -31,18 +31,18 @@ ROOTS: dict[str, tuple[Any, ...]] = {
     COMMANDS: (commands.Envelope,),
     f"snapshots, format {snapshot.FORMAT}": (
         snapshot.Head, snapshot.Tail, jobs.JobRow, jobs.Revision, nodes.Registration, nominations.Nomination,
-        reservations.Reservation, clients.SessionRow, clients.Answered, locks.LockRow, namespaces.NamespaceRow,
+        reservations.Reservation, clients.SessionRow, clients.CachedResponse, locks.LockRow, namespaces.NamespaceRow,
         pools.PoolRow,
     ),
-    "logs": (identity.Identity, frames.Body, messages.SnapshotHeader),
+    "logs": (identity.Identity, frames.FrameBody, messages.SnapshotHeader),
     "links": (framing.Hello, framing.Welcome, framing.Item, messages.Message),
     "calls": (
-        forwarding.ProposeCall, forwarding.Answer, roster.RowCall, roster.Row, renewals.RenewCall, renewals.RenewReply,
-        members.MembersCall, members.Membership, output.LogsCall, output.LogsAnswer,
+        forwarding.ProposeRequest, forwarding.LeaderResponse, roster.StatusRequest, roster.ReplicaStatus, renewals.RenewRequest, renewals.RenewResponse,
+        members.MembersRequest, members.Membership, output.PeerLogsRequest, output.PeerLogsResponse,
     ),
     "agents": (session.Frame,),
     "sandboxers": (sandbox_client.SandboxerHello, sandbox_client.WorkloadRecord, sandbox_client.Usage),
-    "clients": (stream_wire.Welcome, stream_wire.Asked, stream_wire.Answers),
+    "clients": (stream_wire.Welcome, stream_wire.StreamRequest, stream_wire.ResponseFrame),
 }  # fmt: skip
 
 

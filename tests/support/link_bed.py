@@ -10,13 +10,13 @@ from typing import Any
 
 from aiohttp import web
 
-from cluster.aiohttp_network import AiohttpNetwork, handling
+from cluster.aiohttp_network import AiohttpNetwork, make_handler
 from cluster.clock import SystemClock
-from cluster.dice import SeededDice
+from cluster.dice import SeededRng
 from cluster.sockets import Listener, listen
 from cluster.trace import Tracer
 from cluster.trace_writer import file_tracer
-from cluster.transport import LinkIdentity, Links
+from cluster.transport import LinkIdentity, PeerTransport
 from raft.messages import Append, AppendReply, Entry, Message
 
 TOKEN = "a-token-for-tests"
@@ -53,7 +53,7 @@ class Member:
         self.routine: tuple[str, ...] = ()
         self.lives = 0
         self.tracer: Tracer
-        self.links: Links
+        self.links: PeerTransport
         self.listener: Listener | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -63,7 +63,7 @@ class Member:
         self.port = self.listener.port
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        return await handling(self.links.sockets())(request)
+        return await make_handler(self.links.sockets())(request)
 
     def start(self, addresses: dict[str, str]) -> None:
         self.lives += 1
@@ -74,26 +74,26 @@ class Member:
             incarnation=f"{self.lives:02x}{ord(self.node[-1]):06x}",
             heartbeat_sample=self.heartbeat_sample,
         )
-        self.links = Links(
+        self.links = PeerTransport(
             identity=LinkIdentity(
                 self.node,
                 self.store_id,
                 self.cluster,
                 lambda: self.cluster_id,
                 retired=lambda: self.retired,
-                understands=int(self.node[1:]),
+                command_version=int(self.node[1:]),
             ),
             peers=addresses,
             token=self.token,
             tracer=self.tracer,
             clock=SystemClock(),
-            dice=SeededDice(self.lives),
+            rng=SeededRng(self.lives),
             deliver=lambda sender, message, store: self.heard.append((sender, message)),
             serve=self._serve,
             network=AiohttpNetwork(),
-            gone=self.gone.append,
+            on_peer_down=self.gone.append,
             requests_max=4,
-            routine=self.routine,
+            sampled_methods=self.routine,
         )
         self._task = asyncio.create_task(self.links.run())
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.trace.events import Life
+from chaos.trace.events import Incarnation
 from chaos.trace.records import Record
 from tests.support.trace_maker import ALL, TraceMaker
 
@@ -35,7 +35,7 @@ def _messages(made: TraceMaker, turn: int, count: int) -> None:
         made.emit(target, "recv", m=sent["m"], fr="n1", type="append", bytes=90)
 
 
-def records(made: TraceMaker) -> dict[Life, list[Record]]:
+def records(made: TraceMaker) -> dict[Incarnation, list[Record]]:
     """The run as a simulator's tracers keep it."""
     common = {"i", "t", "n", "inc", "lc", "hlc", "k"}
     return {

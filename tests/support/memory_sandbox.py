@@ -58,7 +58,7 @@ class MemoryClient:
     """One connection, with the methods of SandboxClient that the agent uses."""
 
     def __init__(self, sandboxer: MemorySandboxer) -> None:
-        self._sandboxer = sandboxer
+        self._sandboxer_incarnation = sandboxer
         self._events: asyncio.Queue[WorkloadEvent | None] = asyncio.Queue(1000)
         self.incarnation = sandboxer.incarnation
         self.hello: Any = SimpleNamespace(
@@ -70,10 +70,10 @@ class MemoryClient:
         self._events.put_nowait(event)
 
     async def renew(self, deadline_ns: int, registration: int) -> None:
-        self._sandboxer.leases.append((deadline_ns, registration))
+        self._sandboxer_incarnation.leases.append((deadline_ns, registration))
 
     async def start(self, assignment: Assignment, *, generation: int = 0, registration: int = 0) -> WorkloadRecord:
-        box, key = self._sandboxer, (assignment.allocation, assignment.epoch)
+        box, key = self._sandboxer_incarnation, (assignment.allocation, assignment.epoch)
         if box.refuse is not None:
             raise box.refuse
         if box.fenced.get(assignment.allocation, 0) >= assignment.epoch:
@@ -85,7 +85,7 @@ class MemoryClient:
         return box.change(*key, "running", "started")
 
     async def stop(self, allocation: str, epoch: int, grace_s: float | None = None) -> WorkloadRecord | None:
-        box = self._sandboxer
+        box = self._sandboxer_incarnation
         box.stops.append((allocation, epoch, grace_s))
         box.fenced[allocation] = max(epoch, box.fenced.get(allocation, 0))
         record = box.records.get((allocation, epoch))
@@ -94,17 +94,17 @@ class MemoryClient:
         return record
 
     async def list(self) -> list[WorkloadRecord]:
-        return list(self._sandboxer.records.values())
+        return list(self._sandboxer_incarnation.records.values())
 
     async def usage(self) -> Usage:
-        live = [r for r in self._sandboxer.records.values() if r.state == "running"]
+        live = [r for r in self._sandboxer_incarnation.records.values() if r.state == "running"]
         return Usage({record.allocation: (1_000_000, 4096, 1) for record in live}, (1_000_000 * len(live), 4096))
 
     async def forget(self, allocation: str, epoch: int) -> None:
-        self._sandboxer.forgotten.append((allocation, epoch))
+        self._sandboxer_incarnation.forgotten.append((allocation, epoch))
 
     async def shutdown(self, stop_workloads: bool) -> None:
-        box = self._sandboxer
+        box = self._sandboxer_incarnation
         for (allocation, epoch), record in list(box.records.items()):
             if stop_workloads and record.state == "running":
                 box.change(allocation, epoch, "exited", "exited", Exit(None, 15, "stopped", True))
@@ -117,5 +117,5 @@ class MemoryClient:
         raise SandboxerGone("the test took it away")
 
     async def close(self) -> None:
-        if self in self._sandboxer.clients:
-            self._sandboxer.clients.remove(self)
+        if self in self._sandboxer_incarnation.clients:
+            self._sandboxer_incarnation.clients.remove(self)

@@ -13,10 +13,10 @@ from zlib import crc32
 
 import msgspec
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from chaos.platter import PowerLost
-from cluster.dice import SeededDice
-from raft.calls import Outcome, unknown
+from cluster.dice import SeededRng
+from raft.calls import Outcome, outcome_unknown_error
 from raft.core import Core, CoreConfig
 from raft.effects import Role
 from raft.errors import SkerryError, StoreError
@@ -24,8 +24,8 @@ from raft.events import Proposal
 from raft.lanes import Job
 from raft.messages import Entry, Message
 from raft.store.log_store import LogStore
-from raft.turns import Turns
-from raft.writer import Batch, Written
+from raft.turns import RawNode
+from raft.writer import Batch, WriteResult
 
 MS = 1_000_000
 NAMES = ("n1", "n2", "n3")
@@ -65,7 +65,7 @@ class Silent:
 class Replica:
     """One replica over its disk; `incarnation` grows with every start, what is scheduled for an older one is void."""
 
-    def __init__(self, cluster: PowerCluster, name: str, disk: ForgettingDisk) -> None:
+    def __init__(self, cluster: PowerCluster, name: str, disk: FaultyDisk) -> None:
         self.cluster = cluster
         self.name = name
         self.disk = disk
@@ -79,13 +79,13 @@ class Replica:
 
     def start(self) -> None:
         self.incarnation += 1
-        dice = self.cluster.dice.fork(f"{self.name}/{self.incarnation}")
+        rng = self.cluster.rng.fork(f"{self.name}/{self.incarnation}")
         self.applied = []
         try:
             self.store = LogStore.open(
-                self.disk, node_id=self.name, cluster_name="sim", dice=dice, segment_bytes=SEGMENT_BYTES
+                self.disk, node_id=self.name, cluster_name="sim", rng=rng, segment_bytes=SEGMENT_BYTES
             )
-            self.turns = self._turns(dice)
+            self.turns = self._turns(rng)
         except (StoreError, PowerLost):
             if self.cluster.outage or self.disk.operations < self.cluster.power_fails_at:
                 raise  # the power is back, the store itself is at fault
@@ -95,8 +95,8 @@ class Replica:
         self.do(self.turns.tick)
         self.beat()
 
-    def _turns(self, dice: SeededDice) -> Turns:
-        return Turns(
+    def _turns(self, rng: SeededRng) -> RawNode:
+        return RawNode(
             config=CoreConfig(
                 id=self.name,
                 store_id=self.store.store_id,
@@ -108,7 +108,7 @@ class Replica:
             store=self.store,
             transport=self,
             clock=self.cluster,
-            dice=dice,
+            rng=rng,
             machine=self,
             observer=Silent(),
         )
@@ -131,7 +131,7 @@ class Replica:
         """One turn, as the driver gives it; the write it leads to takes up to 3 ms."""
         try:
             work()
-            self.turns.settle(self.cluster.time_ns)
+            self.turns.apply_committed(self.cluster.time_ns)
         except PowerLost:  # while a snapshot was read back
             self.cluster.power_went(self)
             return
@@ -155,12 +155,12 @@ class Replica:
         except StoreError:
             self.cluster.power_went(self)
             return
-        written = Written(batch.write, self.store.last_term, self.store.last_index, size, 0, None)
-        self.do(lambda: self.turns.written(written))
+        written = WriteResult(batch.write, self.store.last_term, self.store.last_index, size, 0, None)
+        self.do(lambda: self.turns.on_written(written))
 
     def propose(self, data: bytes) -> None:
-        call_id = self.turns.calls.add(Answer(self.cluster, data), 1 << 62, unknown)
-        self.turns.take_proposal(Proposal(call_id, data))
+        call_id = self.turns.calls.add(Answer(self.cluster, data), 1 << 62, outcome_unknown_error)
+        self.turns.queue_proposal(Proposal(call_id, data))
 
     def send(self, to: str, message: Message) -> None:
         self.cluster.send(self.name, to, message)
@@ -200,7 +200,7 @@ class PowerCluster:
     def __init__(self, seed: int, *, torn: bool, digest_every: int = 4096) -> None:
         self.digest_every = digest_every
         self.random = Random(seed)
-        self.dice = SeededDice(seed)
+        self.rng = SeededRng(seed)
         self.time_ns = MS
         self.acknowledged: dict[int, bytes] = {}
         self.power_fails_at = 1 << 62
@@ -209,7 +209,7 @@ class PowerCluster:
         self.loaded = True
         self._agenda: list[tuple[int, int, Callable[[], None]]] = []
         self._order = 0
-        self.replicas = {name: Replica(self, name, ForgettingDisk(self.random, torn=torn)) for name in NAMES}
+        self.replicas = {name: Replica(self, name, FaultyDisk(self.random, torn=torn)) for name in NAMES}
         for replica in self.replicas.values():
             replica.start()
         self._load()
@@ -237,14 +237,14 @@ class PowerCluster:
         """The power of one replica goes in the middle of its n-th disk operation from now."""
         replica = self.replicas[name]
         self.power_fails_at = replica.disk.operations + operations
-        self.everywhere = everywhere
+        self.node_mask = everywhere
         self.outage, self.loaded = False, True
         replica.disk.crash_at(operations)
 
     def power_went(self, struck: Replica) -> None:
         self.outage = True
         for replica in self.replicas.values():
-            if replica is struck or self.everywhere:
+            if replica is struck or self.node_mask:
                 replica.up = False
                 if replica is not struck:
                     replica.disk.crash()
@@ -271,7 +271,7 @@ class PowerCluster:
     def _deliver(self, sender: str, to: str, message: Message) -> None:
         replica = self.replicas[to]
         if replica.up:
-            replica.turns.take_message(sender, self.replicas[sender].store.store_id, message)
+            replica.turns.queue_message(sender, self.replicas[sender].store.store_id, message)
             replica.do(replica.turns.turn)
 
     def _load(self) -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.breaks import BREAKS as REGISTRY
-from chaos.breaks import place_of
+from chaos.breaks import MUTATIONS as REGISTRY
+from chaos.breaks import resolve_target
 from raft import quorum
 from raft.configuration import halves
-from raft.durability import Durability
+from raft.durability import Unstable
 from raft.effects import Apply, Role, TakeChunk
 from raft.election import Elections
 from raft.log import HASH_START, Log
@@ -22,54 +22,54 @@ from raft.progress import Progress
 from raft.quorum import Halves
 from raft.reads import Reads
 from raft.replication import Replication
-from raft.snapshots import describe
+from raft.snapshots import snapshot_header
 from raft.snapshotter import Snapshotter
 from raft.state import State
 from raft.store.segments import segment_name
 from raft.store.snapshots import SnapshotStore
 
 
-def from_the_zoo(name: str) -> Callable[[pytest.MonkeyPatch], None]:
+def from_registry(name: str) -> Callable[[pytest.MonkeyPatch], None]:
     """Return a mutation from `chaos.mutations`, which simulated clusters also run with."""
 
-    def put_in_force(patch: pytest.MonkeyPatch) -> None:
-        owner, function = place_of(REGISTRY[name])
+    def apply(patch: pytest.MonkeyPatch) -> None:
+        owner, function = resolve_target(REGISTRY[name])
         patch.setattr(owner, function, REGISTRY[name].replacement)
 
-    put_in_force.__name__ = name.replace("-", "_")
-    return put_in_force
+    apply.__name__ = name.replace("-", "_")
+    return apply
 
 
-double_vote = from_the_zoo("double-vote")
-vote_not_persisted = from_the_zoo("vote-not-persisted")
-commit_of_an_earlier_term = from_the_zoo("commit-earlier-term-by-count")
-acknowledgement_before_the_write = from_the_zoo("ack-before-sync")
-snapshot_without_its_configuration = from_the_zoo("snapshot-without-configuration")
-wiped_replica_keeps_its_id = from_the_zoo("wiped-replica-votes")
+double_vote = from_registry("double-vote")
+vote_not_persisted = from_registry("vote-not-persisted")
+commit_of_an_earlier_term = from_registry("commit-earlier-term-by-count")
+acknowledgement_before_the_write = from_registry("ack-before-sync")
+snapshot_without_its_configuration = from_registry("snapshot-without-configuration")
+wiped_replica_keeps_its_id = from_registry("wiped-replica-votes")
 
 
 def own_write_counted_at_once(patch: pytest.MonkeyPatch) -> None:
     """The leader counts its own copy when it is in memory."""
-    original = Durability.begin
+    original = Unstable.begin
 
-    def begin(self: Durability, last_index: int, with_hard_state: bool, now_ns: int) -> int:
+    def begin(self: Unstable, last_index: int, with_hard_state: bool, now_ns: int) -> int:
         self.index = last_index
         return original(self, last_index, with_hard_state, now_ns)
 
-    patch.setattr(Durability, "begin", begin)
+    patch.setattr(Unstable, "begin", begin)
 
 
 def overwritten_suffix_still_counts(patch: pytest.MonkeyPatch) -> None:
     """The ABA race: the completion of an overwritten write counts for what replaced it."""
 
-    def completed(self: Durability, number: int, last_term: int, last_index: int, log: Log) -> None:
+    def completed(self: Unstable, number: int, last_term: int, last_index: int, log: Log) -> None:
         while self._inflight and self._inflight[0].number <= number:
             self._hard_state_writes -= self._inflight.popleft().with_hard_state
         self._note()
         self.index = max(self.index, min(last_index, log.last_index))
 
-    patch.setattr(Durability, "completed", completed)
-    patch.setattr(Durability, "overwritten", lambda self, from_index: None)
+    patch.setattr(Unstable, "completed", completed)
+    patch.setattr(Unstable, "overwritten", lambda self, from_index: None)
 
 
 def no_log_matching_check(patch: pytest.MonkeyPatch) -> None:
@@ -90,7 +90,7 @@ def truncation_by_any_message(patch: pytest.MonkeyPatch) -> None:
             state.truncate(first)
         state.append([entry for entry in entries if entry.index > state.log.last_index])
 
-    patch.setattr("raft.follower._take", take)
+    patch.setattr("raft.follower._append_entries", take)
 
 
 def votes_for_a_shorter_log(patch: pytest.MonkeyPatch) -> None:
@@ -112,12 +112,12 @@ def read_without_a_round(patch: pytest.MonkeyPatch) -> None:
 
 def read_before_the_own_term_commits(patch: pytest.MonkeyPatch) -> None:
     """A new leader reads at its commit index before it can know what was committed."""
-    patch.setattr(Reads, "_knows_all_commits", lambda self: True)
+    patch.setattr(Reads, "_committed_in_term", lambda self: True)
 
 
-def refusals_ignored(patch: pytest.MonkeyPatch) -> None:
+def rejections_ignored(patch: pytest.MonkeyPatch) -> None:
     """A leader never backs up to where a follower's log agrees with its own."""
-    patch.setattr(Progress, "is_stale_refusal", lambda self, prev_index: True)
+    patch.setattr(Progress, "is_stale_rejection", lambda self, prev_index: True)
 
 
 def entries_applied_twice(patch: pytest.MonkeyPatch) -> None:
@@ -161,24 +161,24 @@ def learner_counted(patch: pytest.MonkeyPatch) -> None:
 
 def sync_left_out(patch: pytest.MonkeyPatch) -> None:
     """The disk answers before anything is safe."""
-    from chaos.disk import ForgettingDisk
+    from chaos.disk import FaultyDisk
 
-    original = ForgettingDisk.__init__
+    original = FaultyDisk.__init__
 
-    def init(self: ForgettingDisk, *args: Any, **kwargs: Any) -> None:
+    def init(self: FaultyDisk, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **{**kwargs, "lying": True})
 
-    patch.setattr(ForgettingDisk, "__init__", init)
+    patch.setattr(FaultyDisk, "__init__", init)
 
 
 def _header(patch: pytest.MonkeyPatch, **changed: Any) -> None:
-    original = describe
+    original = snapshot_header
 
     def broken(state: State, index: int) -> SnapshotHeader:
         header = original(state, index)
         return replace(header, **{name: change(header) for name, change in changed.items()})
 
-    patch.setattr("raft.core.describe", broken)
+    patch.setattr("raft.core.snapshot_header", broken)
 
 
 def snapshot_without_its_hash(patch: pytest.MonkeyPatch) -> None:
@@ -188,17 +188,17 @@ def snapshot_without_its_hash(patch: pytest.MonkeyPatch) -> None:
 
 def log_cut_before_the_snapshot_is_durable(patch: pytest.MonkeyPatch) -> None:
     """The log's segments go as soon as a snapshot of them is begun."""
-    original = Snapshotter.consider
+    original = Snapshotter.maybe_snapshot
 
     def consider(self: Snapshotter) -> None:
         before = self._frozen
         original(self)
         if before is None and self._frozen is not None:
-            while (number := self._store._unneeded(self._applier.index)) is not None:
+            while (number := self._store._pop_obsolete_segment(self._applier.index)) is not None:
                 self._store._disk.remove(segment_name(number))
             self._store._disk.sync_directory()
 
-    patch.setattr(Snapshotter, "consider", consider)
+    patch.setattr(Snapshotter, "maybe_snapshot", consider)
 
 
 def _without_assertions(patch: pytest.MonkeyPatch) -> None:
@@ -217,12 +217,12 @@ def _without_assertions(patch: pytest.MonkeyPatch) -> None:
 def old_snapshot_installed(patch: pytest.MonkeyPatch) -> None:
     """A snapshot is installed however far the replica got meanwhile."""
     _without_assertions(patch)
-    patch.setattr("raft.install._is_here", lambda state, index, term: False)
+    patch.setattr("raft.install._commit_if_present", lambda state, index, term: False)
 
 
-def piece_in_the_wrong_place(patch: pytest.MonkeyPatch) -> None:
+def chunk_at_wrong_offset(patch: pytest.MonkeyPatch) -> None:
     """A piece that came twice is taken for the next one."""
-    original = SnapshotStore.take
+    original = SnapshotStore.write_chunk
 
     def take(self: SnapshotStore, chunk: SnapshotChunk) -> Any:
         if self._incoming is not None and self._incoming.snapshot == chunk.snapshot and chunk.data:
@@ -230,7 +230,7 @@ def piece_in_the_wrong_place(patch: pytest.MonkeyPatch) -> None:
             chunk = SnapshotChunk(chunk.term, chunk.snapshot, self._incoming.offset, chunk.data[:rest])
         return original(self, chunk)
 
-    patch.setattr(SnapshotStore, "take", take)
+    patch.setattr(SnapshotStore, "write_chunk", take)
 
 
 def chunk_from_deposed_leader(patch: pytest.MonkeyPatch) -> None:
@@ -244,7 +244,7 @@ def chunk_from_deposed_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 #: Bug → invariants that may name it, whichever is broken first.
-BREAKS: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]] = {
+MUTATIONS: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]] = {
     double_vote: ("one-vote", "election-safety", "vote-persistence"),
     vote_not_persisted: ("one-vote", "election-safety", "vote-persistence", "disk-durability"),
     commit_of_an_earlier_term: ("commit-own-term", "leader-completeness", "state-machine-safety"),
@@ -256,14 +256,14 @@ BREAKS: dict[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]] = {
     votes_for_a_shorter_log: ("leader-completeness", "state-machine-safety"),
     read_without_a_round: ("read-linearizable",),
     read_before_the_own_term_commits: ("read-linearizable",),
-    refusals_ignored: ("liveness",),
+    rejections_ignored: ("liveness",),
     entries_applied_twice: ("apply-order",),
     sync_left_out: ("disk-durability",),
     snapshot_without_its_hash: ("snapshot-prefix", "disk-durability"),
     snapshot_without_its_configuration: ("snapshot-configuration",),
     log_cut_before_the_snapshot_is_durable: ("disk-durability",),
     old_snapshot_installed: ("commit-monotonic",),
-    piece_in_the_wrong_place: ("snapshot-intact",),
+    chunk_at_wrong_offset: ("snapshot-intact",),
     chunk_from_deposed_leader: ("election-safety",),
     wiped_replica_keeps_its_id: ("term-persistence",),
     joint_quorum_counted_as_a_union: ("commit-by-quorum", "leader-completeness", "election-safety"),

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from raft.core import Core
 from raft.effects import Persist, Role, Send
-from raft.events import Event, HandOver, Proposal, Proposed, ReadRequested, Tick
+from raft.events import Event, TransferLeadership, Proposal, Proposed, ReadRequested, Tick
 from raft.store.log_store import LogStore
 from raft.writer import Batch
 from tests.support.raft_invariants import DiskView, Invariants
@@ -25,7 +25,7 @@ FAULTS = (
 )
 
 
-class SeededDice:
+class SeededRng:
     """`spread` 1 is uniform; a smaller one makes election timeouts nearly equal, so that votes are contested."""
 
     def __init__(self, random: Random, spread: float = 1.0) -> None:
@@ -49,12 +49,12 @@ class StoppedClock:
 class Node:
     """One replica: its disk outlives it, everything else ends with the process."""
 
-    def __init__(self, name: str, disk: ForgettingDisk) -> None:
+    def __init__(self, name: str, disk: FaultyDisk) -> None:
         self.name = name
         self.disk = disk
         self.view = DiskView()
         self.cut_short: Batch | None = None
-        self.life = 0
+        self.incarnation = 0
         self.up = False
         self.paused_until = 0
         self.slow_until = 0
@@ -77,7 +77,7 @@ class Node:
 
     def start(self, store: LogStore, core: Core) -> None:
         self.store, self.core = store, core
-        self.life += 1
+        self.incarnation += 1
         self.up, self.doomed, self.lost = True, False, False
         self.paused_until = self.tick_at = 0
         self.persists: list[Persist] = []
@@ -108,7 +108,7 @@ class _Parts:
     nodes: dict[str, Node]
     _cut: dict[tuple[str, str], bool]
     _calls: int
-    _at: Callable[..., None]
+    _index: Callable[..., None]
     _step: Callable[[Node, Event], None]
     _start: Callable[[Node], None]
     _on_crash: Callable[[Node, int], None]
@@ -120,7 +120,7 @@ class Clients(_Parts):
 
     def _on_client(self) -> None:
         random = self.random
-        self._at(random.randrange(1, 30) * MS, "client")
+        self._index(random.randrange(1, 30) * MS, "client")
         leaders = [node for node in self.nodes.values() if node.up and node.core.role is Role.LEADER]
         if random.random() < 0.03:
             leaders = [node for node in self.nodes.values() if node.up]
@@ -157,7 +157,7 @@ class Faults(_Parts):
         if not self.chaotic:
             return
         random = self.random
-        self._at(random.randrange(20, 300) * MS, "nemesis")
+        self._index(random.randrange(20, 300) * MS, "nemesis")
         node = self.nodes[random.choice(self.names)]
         leading = [each for each in self.nodes.values() if each.up and each.core.role is Role.LEADER]
         if leading and random.random() < 0.5:
@@ -169,7 +169,7 @@ class Faults(_Parts):
         if self.random.random() < 0.6:
             node.doomed = True  # dies during its next write
         elif node.up:
-            self._on_crash(node, node.life)
+            self._on_crash(node, node.incarnation)
 
     def _on_restart(self, node: Node) -> None:
         if not node.up:
@@ -193,10 +193,10 @@ class Faults(_Parts):
             node.disk.rot(segments[0], random.randrange(520, 560), 0xFF)
             self.sometimes["log rotted in the middle"] += 1
         else:
-            node.disk = ForgettingDisk(random, torn=node.disk.torn)
+            node.disk = FaultyDisk(random, torn=node.disk.torn)
             node.view, node.cut_short = DiskView(), None
             self.sometimes["disk lost"] += 1
-        self._at(random.choice((1, 50, 400)) * MS, "restart", node)
+        self._index(random.choice((1, 50, 400)) * MS, "restart", node)
 
     def _missing(self) -> int:
         """How many replicas have lost their store, and are no voters again in what is committed."""
@@ -224,7 +224,7 @@ class Faults(_Parts):
         """A leader may send a snapshot whenever it likes: also to a follower that has the log, or just restarted."""
         for leader in self.nodes.values():
             if leader.up and leader.core.snapshot is not None and node.name in leader.core.progress:
-                leader.core._replication.transfers.begin(node.name, leader.core.progress[node.name])
+                leader.core._replication.snapshot_sender.begin(node.name, leader.core.progress[node.name])
                 self._step(leader, Tick(self.now))
 
     def _hand_over_fault(self, node: Node) -> None:
@@ -232,18 +232,18 @@ class Faults(_Parts):
         if node.up and node.paused_until <= self.now:
             self._calls += 1
             to = self.random.choice((None, None, *self.names))
-            self._step(node, HandOver(self.now, self._calls, to))
+            self._step(node, TransferLeadership(self.now, self._calls, to))
 
     def _slow_fault(self, node: Node) -> None:
         node.slow_until = self.now + self.random.randrange(50, 600) * MS
 
     def _pause_fault(self, node: Node) -> None:
         node.paused_until = self.now + self.random.randrange(20, 900) * MS
-        self._at(node.paused_until - self.now, "resumed", node, node.life)
+        self._index(node.paused_until - self.now, "resumed", node, node.incarnation)
 
     def _on_resumed(self, node: Node, life: int) -> None:
         """A question comes first, before all the messages that would tell an old leader what it missed."""
-        if node.up and node.life == life and node.paused_until <= self.now:
+        if node.up and node.incarnation == life and node.paused_until <= self.now:
             self.sometimes["process resumed after a pause"] += 1
             if node.core.role is Role.LEADER:
                 self._read(node)

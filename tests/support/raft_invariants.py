@@ -11,7 +11,7 @@ from typing import Any
 
 from raft.core import Core
 from raft.effects import Committed, Role
-from raft.log import WHOLE
+from raft.log import EMPTY_BASE
 from raft.messages import (
     CONFIGURATION,
     Append,
@@ -81,11 +81,11 @@ class DiskView:
     def is_only(self, snapshot: Snapshot, other: DiskView) -> bool:
         """Nothing but a snapshot that `other` does not hold."""
         raised = HardState(snapshot.term, None) if other.hard_state.term < snapshot.term else other.hard_state
-        return self.content() == (raised, snapshot.index, [snapshot.term]) and not other.holds(
+        return self.content() == (raised, snapshot.index, [snapshot.term]) and not other.is_valid(
             snapshot.index, snapshot.term
         )
 
-    def holds(self, index: int, term: int) -> bool:
+    def is_valid(self, index: int, term: int) -> bool:
         """Whether the entry, or a snapshot that stands for it, is on this disk."""
         return index < self.base or (index <= self.last_index and self.terms[index - self.base] == term)
 
@@ -127,10 +127,10 @@ class Invariants:
         first = self.leaders.setdefault(term, node)
         if first != node:
             raise Violation("election-safety", f"{first} and {node} both lead term {term}")
-        self._chosen(node, cores[node])
-        self._complete(node, cores[node])
+        self._timeout_now(node, cores[node])
+        self._finish_incoming(node, cores[node])
 
-    def _chosen(self, node: str, core: Core) -> None:
+    def _timeout_now(self, node: str, core: Core) -> None:
         """A majority of the voters, each by the store that counts, has this vote on disk; of the old ones, too (§6)."""
         configuration, own = self._latest(core, core.last_index), core.config.store_id
         assert configuration is not None, "a leader has a configuration"
@@ -139,7 +139,7 @@ class Invariants:
             if voters and 2 * len({*granted, own} & {*voters.values()}) <= len(voters):
                 raise Violation("elected-by-quorum", f"{node} leads term {core.term} by votes of {granted} alone")
 
-    def _complete(self, node: str, core: Core) -> None:
+    def _finish_incoming(self, node: str, core: Core) -> None:
         last = max([index for term, index in self.commit_of.items() if term < core.term], default=0)
         if not last:
             return
@@ -180,9 +180,9 @@ class Invariants:
         self._by_quorum(node, core, upto, last, disks)
         for peer, other in cores.items():
             if other.role is Role.LEADER and other.term > core.term:
-                self._complete(peer, other)
+                self._finish_incoming(peer, other)
 
-    def configured(self, node: str, core: Core) -> None:
+    def refresh_configuration(self, node: str, core: Core) -> None:
         """The configuration that counts is the latest one in the log, committed or not (§6)."""
         if core.configuration != self._latest(core, core.last_index):
             raise Violation("configuration-of-the-log", f"{node} goes by {core.configuration}, which its log has not")
@@ -193,7 +193,7 @@ class Invariants:
         if core.role is not Role.LEADER or configuration is None:
             return  # a follower is told, and may have heard of a newer configuration since
         for voters in (configuration.voters, configuration.outgoing):
-            holders = [name for name, store in voters.items() if store in disks and disks[store].holds(last, term)]
+            holders = [name for name, store in voters.items() if store in disks and disks[store].is_valid(last, term)]
             if voters and 2 * len(holders) <= len(voters):
                 raise Violation(
                     "commit-by-quorum", f"{node} committed {last}@{term}, durable only on {holders} of {list(voters)}"
@@ -223,14 +223,14 @@ class Invariants:
             term = core.log.term_at(message.match_index) if known else None
             # Of an earlier term than the disk's: an elected leader has overwritten it, in the write that it waited for.
             missing = message.term >= disk.hard_state.term and message.match_index > disk.last_index
-            if missing or (known and not disk.holds(message.match_index, term or 0)):
+            if missing or (known and not disk.is_valid(message.match_index, term or 0)):
                 raise Violation(
                     "acknowledged-durably", f"{node} acknowledged {message.match_index} before it was on disk"
                 )
         if isinstance(message, VoteReply) and message.granted and not message.pre:
-            self._promise(node, store, message.term, to, disk)
+            self._check_vote(node, store, message.term, to, disk)
         if isinstance(message, VoteRequest) and not message.pre:
-            self._promise(node, store, message.term, node, disk)
+            self._check_vote(node, store, message.term, node, disk)
         if isinstance(message, VoteRequest):
             self._may_stand(node, store, core)
 
@@ -241,7 +241,7 @@ class Invariants:
         if not named:
             raise Violation("voter-eligibility", f"{node} stands for election with store {store}, which is no voter")
 
-    def _promise(self, node: str, store: str, term: int, candidate: str, disk: DiskView) -> None:
+    def _check_vote(self, node: str, store: str, term: int, candidate: str, disk: DiskView) -> None:
         if self.promises.setdefault((store, term), candidate) != candidate:
             raise Violation("one-vote", f"{node} votes twice in term {term}")
         if disk.hard_state.term == term and disk.hard_state.voted_for != candidate:
@@ -258,7 +258,7 @@ class Invariants:
         told = (snapshot.header.configuration_index, snapshot.header.configuration)
         if told != (index, self.configurations[index]):
             raise Violation("snapshot-configuration", f"{node} uses a snapshot whose configuration is {told}")
-        if core.log.base != WHOLE and core.log.base_index > base.index:
+        if core.log.base != EMPTY_BASE and core.log.base_index > base.index:
             raise Violation("snapshot-prefix", f"{node} has neither log nor snapshot of {base.index}")
 
     def installing(self, node: str, snapshot: Snapshot, disk: DiskView) -> None:
@@ -266,7 +266,7 @@ class Invariants:
         if snapshot.index <= self._commit_index[node]:
             raise Violation("commit-monotonic", f"{node} goes back from {self._commit_index[node]} to {snapshot.index}")
         for index in range(snapshot.index, disk.last_index + 1):
-            if index > disk.base and index in self.committed and disk.holds(index, self.committed[index][0]):
+            if index > disk.base and index in self.committed and disk.is_valid(index, self.committed[index][0]):
                 raise Violation("commit-durability", f"{node} gives committed entry {index} up for {snapshot.index}")
         self._commit_index[node] = self._applied[node] = snapshot.index
 

@@ -14,14 +14,14 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from raft.core import Core, CoreConfig, Recovered
 from raft.effects import (
     Apply,
     Committed,
     Effect,
-    HandedOver,
-    HandOverRefused,
+    LeadershipTransferred,
+    TransferRefused,
     Persist,
     ProposalAppended,
     ProposalRefused,
@@ -40,7 +40,7 @@ from raft.events import Event, Persisted, Received, Tick
 from raft.messages import Append, AppendReply, Message, SnapshotChunk, SnapshotReply, VoteReply, VoteRequest
 from raft.store.log_store import LogStore
 from raft.writer import merge
-from tests.support.raft_faults import MS, Clients, Faults, Node, SeededDice
+from tests.support.raft_faults import MS, Clients, Faults, Node, SeededRng
 from tests.support.raft_invariants import DiskView, Invariants, Violation
 from tests.support.raft_snapshots import Snapshots
 
@@ -75,13 +75,13 @@ class World(Clients, Faults, Snapshots):
         leases = Random(f"leases:{seed}")
         self._shape["lease_ns"] = leases.choice((0, 0, T_NS, 6 * T_NS))
         self.chaotic = True
-        self._dice = SeededDice(random, random.choice((1.0, 1.0, 0.02)))
+        self._rng = SeededRng(random, random.choice((1.0, 1.0, 0.02)))
         self._crashing_voters = random.choice((0.0, 0.3))
         self._loss = random.choice((0.0, 0.02, 0.1, 0.25))
         self._twice = random.choice((0.0, 0.05, 0.2))
         self._late = random.choice((0.0, 0.05, 0.2))
         self._cut: dict[tuple[str, str], bool] = {}
-        self.nodes = {name: Node(name, ForgettingDisk(random, torn=random.random() < 0.7)) for name in self.names}
+        self.nodes = {name: Node(name, FaultyDisk(random, torn=random.random() < 0.7)) for name in self.names}
         self.cores: dict[str, Core] = {}
         self.disks: dict[str, DiskView] = {}
         usual = random.choice((6, 30, 90))
@@ -93,8 +93,8 @@ class World(Clients, Faults, Snapshots):
     # -- running -------------------------------------------------------------------------------
 
     def run(self, chaos_ns: int = 3_000 * MS) -> int:
-        self._at(self.random.randrange(40, 300) * MS, "nemesis")
-        self._at(20 * MS, "client")
+        self._index(self.random.randrange(40, 300) * MS, "nemesis")
+        self._index(20 * MS, "client")
         self._run_until(lambda: self.now >= chaos_ns, 2 * chaos_ns)
         self._heal_everything()
         self._run_until(self._settled, self.now + 30_000 * MS)
@@ -113,7 +113,7 @@ class World(Clients, Faults, Snapshots):
             self.now, _, kind, arguments = heappop(queue)
             getattr(self, f"_on_{kind}")(*arguments)
 
-    def _at(self, delay: int, kind: str, *arguments: object) -> None:
+    def _index(self, delay: int, kind: str, *arguments: object) -> None:
         self._order += 1
         heappush(self._queue, (self.now + delay, self._order, kind, arguments))
 
@@ -121,12 +121,14 @@ class World(Clients, Faults, Snapshots):
         """Everyone is up, formed, and has applied the same log to its end, newest acknowledgement included."""
         ends = [(core.commit_index, core.last_index, core.log.hash_at(core.last_index)) for core in self.cores.values()]
         commit, last, _ = ends[0]
-        voters = all(core.votes and core.configuration == core.committed_configuration for core in self.cores.values())
+        voters = all(
+            core.is_voter and core.configuration == core.committed_configuration for core in self.cores.values()
+        )
         return commit == last > self._goal and voters and all(end == ends[0] for end in ends)
 
     def _heal_everything(self) -> None:
         self.chaotic = False
-        self._dice.spread = 1.0
+        self._rng.spread = 1.0
         self._cut.clear()
         self._loss = self._twice = self._late = 0.0
         self._goal = self.invariants.commit_max
@@ -139,13 +141,13 @@ class World(Clients, Faults, Snapshots):
     # -- a replica's life ----------------------------------------------------------------------
 
     def _start(self, node: Node) -> None:
-        dice = self._dice
+        rng = self._rng
         try:
             store = LogStore.open(
                 node.disk,
                 node_id=node.name,
                 cluster_name="c",
-                dice=dice,
+                rng=rng,
                 segment_bytes=SEGMENT_BYTES,
                 retire_damaged=node.lost,
             )
@@ -164,12 +166,12 @@ class World(Clients, Faults, Snapshots):
             id=node.name,
             store_id=store.store_id,
             peers=self.names,
-            founds=not store.replaces,
+            may_bootstrap=not store.replaces,
             election_timeout_ns=T_NS,
             snapshot_entries=node.snapshot_entries,
             **self._shape,
         )
-        core = Core(config, recovered, dice, node.clock_ns(self.now))
+        core = Core(config, recovered, rng, node.clock_ns(self.now))
         node.start(store, core)
         self.cores[node.name] = core
         self.invariants.restarted(node.name, store.store_id, core)
@@ -231,7 +233,7 @@ class World(Clients, Faults, Snapshots):
         effects = core.step(event)
         self.steps += 1
         for effect in effects:
-            self._carry_out(node, effect, end_before)
+            self._execute(node, effect, end_before)
         self.invariants.stepped(name, core)
         if node.batch is None and node.persists:
             self._begin_write(node)
@@ -239,7 +241,7 @@ class World(Clients, Faults, Snapshots):
         self._arm(node)
         self.checksum = crc32(b"%d %d %d %d" % (self.now, core.term, core.last_index, core.commit_index), self.checksum)
 
-    def _carry_out(self, node: Node, effect: Effect, end_before: int) -> None:
+    def _execute(self, node: Node, effect: Effect, end_before: int) -> None:
         invariants, name, core = self.invariants, node.name, node.core
         match effect:
             case Send():
@@ -253,7 +255,7 @@ class World(Clients, Faults, Snapshots):
                 invariants.entered(name, core, effect.entries)
                 if effect.entries and effect.base is None and effect.entries[0].index <= end_before:
                     self.sometimes["entries overwritten"] += 1
-                    invariants.configured(name, core)
+                    invariants.refresh_configuration(name, core)
                     if node.batch is not None and node.batch.entries:
                         self.sometimes["entries overwritten with a write in flight"] += 1
             case Committed():
@@ -273,9 +275,9 @@ class World(Clients, Faults, Snapshots):
             case ReadRefused():
                 node.reads.pop(effect.id)
                 self.sometimes[f"read refused: {effect.code}"] += 1
-            case HandedOver():
+            case LeadershipTransferred():
                 self.sometimes["leadership handed over"] += 1
-            case HandOverRefused():
+            case TransferRefused():
                 self.sometimes[f"hand-over refused: {effect.code}"] += 1
             case SendChunk():
                 node.snapshots.send_chunk(effect)
@@ -345,15 +347,15 @@ class World(Clients, Faults, Snapshots):
             delay = self.random.randrange(10, 400) * MS
         else:
             delay = self.random.randrange(100_000, 3 * MS)
-        self._at(delay, "written", node, node.life)
+        self._index(delay, "written", node, node.incarnation)
         if node.doomed:
-            self._at(self.random.randrange(delay), "crash", node, node.life)
+            self._index(self.random.randrange(delay), "crash", node, node.incarnation)
 
     def _on_written(self, node: Node, life: int) -> None:
-        if node.life != life or not node.up:
+        if node.incarnation != life or not node.up:
             return
         if node.paused_until > self.now:
-            self._at(node.paused_until - self.now, "written", node, life)
+            self._index(node.paused_until - self.now, "written", node, life)
             return
         batch, node.batch = node.batch, None
         assert batch is not None, "one write in flight"
@@ -387,26 +389,26 @@ class World(Clients, Faults, Snapshots):
             if random.random() < self._late:
                 delay += random.randrange(250 * MS)
                 self.sometimes["message late"] += 1
-            self._at(delay, "message", node.name, node.store.store_id, effect.to, effect.message)
+            self._index(delay, "message", node.name, node.store.store_id, effect.to, effect.message)
 
     def _vote_left(self, voter: Node) -> None:
         """The moment at which a forgotten vote would be worst: the voter dies and is back at once."""
         if self.chaotic and self.random.random() < self._crashing_voters:
             self.sometimes["voter crashed right after its vote"] += 1
-            self._at(0, "crash", voter, voter.life)
-            self._at(self.random.randrange(50_000, 2 * MS), "restart", voter)
+            self._index(0, "crash", voter, voter.incarnation)
+            self._index(self.random.randrange(50_000, 2 * MS), "restart", voter)
 
     def _on_crash(self, node: Node, life: int) -> None:
-        if self.chaotic and node.up and node.life == life:
+        if self.chaotic and node.up and node.incarnation == life:
             self._crash(node)
-            self._at(self.random.randrange(50_000, 300 * MS), "restart", node)
+            self._index(self.random.randrange(50_000, 300 * MS), "restart", node)
 
     def _on_message(self, sender: str, store: str, to: str, message: Message) -> None:
         node = self.nodes[to]
         if not node.up:
             return
         if node.paused_until > self.now:
-            self._at(node.paused_until - self.now, "message", sender, store, to, message)
+            self._index(node.paused_until - self.now, "message", sender, store, to, message)
             return
         if isinstance(message, AppendReply) and not message.accepted and message.hint_term:
             self.sometimes["conflicting logs backed up"] += 1
@@ -427,14 +429,14 @@ class World(Clients, Faults, Snapshots):
         if node.tick_at <= self.now or deadline < node.tick_at:
             node.tick_at = deadline
             if deadline < self.now + 60_000 * MS:
-                self._at(deadline - self.now, "tick", node, node.life)
+                self._index(deadline - self.now, "tick", node, node.incarnation)
 
     def _on_tick(self, node: Node, life: int) -> None:
-        if node.life != life or not node.up or self.now < node.tick_at:
+        if node.incarnation != life or not node.up or self.now < node.tick_at:
             return
         if node.paused_until > self.now:
             node.tick_at = node.paused_until
-            self._at(node.paused_until - self.now, "tick", node, life)
+            self._index(node.paused_until - self.now, "tick", node, life)
             return
         if node.clock_ns(self.now) >= node.core.next_deadline_ns():
             self._step(node, Tick(self.now))

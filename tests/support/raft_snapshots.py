@@ -18,7 +18,7 @@ from raft.counters import Counters
 from raft.effects import Restore, Send, TakeChunk
 from raft.errors import StoreError
 from raft.events import ApplyDone, Event
-from raft.lanes import Job, LaneName
+from raft.lanes import Job, JobQueue
 from raft.messages import Entry, Message, Snapshot, SnapshotReply
 from raft.snapshotter import Snapshotter
 from tests.support.raft_faults import MS, Node
@@ -82,20 +82,20 @@ class Office:
     """Transport, report and clock of one replica's snapshotter."""
 
     def __init__(self, world: Snapshots, node: Node) -> None:
-        self._world = world
+        self._view = world
         self._node = node
 
     def send(self, to: str, message: Message) -> None:
-        self._world._transmit(self._node, Send(to, message, False))
+        self._view._transmit(self._node, Send(to, message, False))
 
     def now_ns(self) -> int:
-        return self._world.now
+        return self._view.now
 
     def note(self, text: str) -> None:
         raise Violation("snapshot-intact", f"{self._node.name}: {text}, though nothing was damaged")
 
     def snapshot(self, operation: str, snapshot: Snapshot, took_ns: int) -> None:
-        self._world.sometimes[operation] += 1
+        self._view.sometimes[operation] += 1
 
     def installed(self, effect: object) -> None:
         pass
@@ -109,7 +109,7 @@ class Snapshots:
     invariants: Invariants
     now: int
     chaotic: bool
-    _at: Callable[..., None]
+    _index: Callable[..., None]
     _step: Callable[[Node, Event], None]
     _transmit: Callable[[Node, Send], None]
 
@@ -136,7 +136,7 @@ class Snapshots:
             report=office,
             step=lambda event: self._step(node, event),
         )
-        node.lanes = {name: deque() for name in LaneName}
+        node.lanes = {name: deque() for name in JobQueue}
         node.snapshots.recover()
         snapshot = node.core.snapshot
         if snapshot is not None:
@@ -164,15 +164,15 @@ class Snapshots:
         if self.chaotic and effect.chunk.offset and self.random.random() < 0.1:
             self.sometimes["receiver crashed between two pieces"] += 1
             node.crashes = self.random.choice(("kill", "kill", "power"))
-            self._at(self.random.randrange(4 * MS), "crash", node, node.life)
-        node.snapshots.take_chunk(effect)
+            self._index(self.random.randrange(4 * MS), "crash", node, node.incarnation)
+        node.snapshots.write_chunk(effect)
 
     def _chunk_left(self, node: Node, effect: Send) -> None:
         """Pieces come again more often than other messages: soon, or in another term."""
         if self.chaotic and self.random.random() < 0.2:
             delay = self.random.choice((25, 25, 500)) * MS
             late = self.random.randrange(delay)
-            self._at(late, "message", node.name, node.store.store_id, effect.to, effect.message)
+            self._index(late, "message", node.name, node.store.store_id, effect.to, effect.message)
 
     def _snapshot_reply(self, node: Node, sender: str, reply: SnapshotReply) -> None:
         progress = node.core.progress.get(sender)
@@ -182,13 +182,13 @@ class Snapshots:
             self.sometimes["snapshot transfer went on where it was"] += 1
 
     def _after_step(self, node: Node) -> None:
-        """As `Turns.settle` does: tell the core what is applied, perhaps take a snapshot, start jobs."""
+        """As `RawNode.settle` does: tell the core what is applied, perhaps take a snapshot, start jobs."""
         core = node.core
         if node.applied.index > core.applied_index and self.random.random() < 0.5:
             self._step(node, ApplyDone(self.now, node.applied.index))
             return
         if node.applied.index == core.applied_index:
-            node.snapshots.consider()
+            node.snapshots.maybe_snapshot()
         if core.log.base_index > node.base_seen:
             node.base_seen = core.log.base_index
             self.sometimes["log compacted"] += 1
@@ -196,7 +196,7 @@ class Snapshots:
 
     def _start_jobs(self, node: Node) -> None:
         for job in node.snapshots.jobs():
-            lane = node.lanes[job.lane]
+            lane = node.lanes[job.queue]
             lane.append(job)
             if len(lane) == 1:
                 self._begin_job(node, job)
@@ -204,16 +204,16 @@ class Snapshots:
     def _begin_job(self, node: Node, job: Job) -> None:
         slow = 10 if self.now < node.slow_until else 1
         delay = slow * self.random.randrange(50_000, 6 * MS)
-        self._at(delay, "job", node, node.life, job.lane)
+        self._index(delay, "job", node, node.incarnation, job.queue)
         if self.chaotic and self.random.random() < 0.01:
             node.crashes = "in a job"
-            self._at(self.random.randrange(delay), "crash", node, node.life)
+            self._index(self.random.randrange(delay), "crash", node, node.incarnation)
 
-    def _on_job(self, node: Node, life: int, name: LaneName) -> None:
-        if node.life != life or not node.up:
+    def _on_job(self, node: Node, life: int, name: JobQueue) -> None:
+        if node.incarnation != life or not node.up:
             return
         if node.paused_until > self.now:
-            self._at(node.paused_until - self.now, "job", node, life, name)
+            self._index(node.paused_until - self.now, "job", node, life, name)
             return
         lane = node.lanes[name]
         job = lane[0]
@@ -238,5 +238,5 @@ class Snapshots:
         node.disk.crash_at(self.random.randrange(1, 8))
         job.run(node.disk_clock)
         if isinstance(job.error, OSError | StoreError):
-            what = "writing an own snapshot" if job.lane is LaneName.OWN else "work with a peer's snapshot"
+            what = "writing an own snapshot" if job.queue is JobQueue.OWN else "work with a peer's snapshot"
             self.sometimes[f"crash in the middle of {what}"] += 1

@@ -32,7 +32,7 @@ def log_of(names: Iterable[str], terms: Iterable[int]) -> tuple[Entry, ...]:
     return (first_entry(names), *entries[1:]) if entries else ()
 
 
-class FixedDice:
+class FixedRng:
     def __init__(self, seed: int) -> None:
         self._random = Random(seed)
 
@@ -79,7 +79,7 @@ class Table:
         """Begin, or begin again, from what the disk holds."""
         config = CoreConfig(id=name, store_id=self.stores[name], peers=self.names, **{**FIXED_T, **self.config})
         recovered = Recovered(self.hard[name], self.disk[name])
-        self.cores[name] = Core(config, recovered, FixedDice(int(name[1:])), self.now)
+        self.cores[name] = Core(config, recovered, FixedRng(int(name[1:])), self.now)
         self.writes[name], self.held[name] = [], []
 
     def wipe(self, name: str, store: str) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.snapshot import FORMAT
 
 FILE = Path(__file__).with_suffix(".xz")
@@ -49,7 +49,7 @@ def write(logs: Sequence[Sequence[bytes]]) -> None:
 
 def digests(log: Sequence[bytes]) -> Iterator[str]:
     """What this program makes of the commands."""
-    state = State()
+    state = FSM()
     for index, data in enumerate(log, start=1):
         state.apply(index, 1, data)
         if index % EVERY == 0 or index == len(log):

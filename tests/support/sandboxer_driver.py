@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 from agents.sandboxer import events as ev
-from agents.sandboxer.core import Core
-from agents.sandboxer.spec import Card, Spec, parse
+from agents.sandboxer.core import SandboxCore
+from agents.sandboxer.spec import AttemptMeta, Spec, parse
 
 MS = 1_000_000
 CALLER = ev.Caller(1, 1)
@@ -33,19 +33,19 @@ def spec(allocation: str = "default/web.0", epoch: int = 5, **more: Any) -> Spec
 class Driver:
     """Steps a core, answers for the journal on demand, and keeps all effects."""
 
-    def __init__(self, memory: ev.Memory | None = None, *, durable: bool = True) -> None:
-        self.core = Core(memory or ev.Memory({}, ()), 0)
+    def __init__(self, memory: ev.RecoveredState | None = None, *, durable: bool = True) -> None:
+        self.core = SandboxCore(memory or ev.RecoveredState({}, ()), 0)
         self.now_ms = 0
         self.durable = durable
         self.effects: list[ev.Effect] = []
-        self.take(self.core.birth_effects())
+        self.take(self.core.recovery_effects())
 
     def take(self, effects: list[ev.Effect]) -> list[ev.Effect]:
         self.effects += effects
         taken = list(effects)
         if self.durable:
             for effect in effects:
-                if isinstance(effect, ev.Journal):
+                if isinstance(effect, ev.AppendJournal):
                     taken += self.step(ev.Journaled(effect.sequence))
         return taken
 
@@ -53,16 +53,16 @@ class Driver:
         self.now_ms += after_ms
         return self.take(self.core.step(event, self.now_ms * MS))
 
-    def running(self, **more: Any) -> Card:
-        card = spec(**more).card
-        self.step(ev.StartAsked(CALLER, spec(**more)))
+    def running(self, **more: Any) -> AttemptMeta:
+        card = spec(**more).meta
+        self.step(ev.StartRequested(CALLER, spec(**more)))
         self.step(ev.Spawned(card.key, 100, 0))
         self.step(ev.Executed(card.key))
         return card
 
-    def end(self, card: Card, status: ev.Status, oom_kills: int = 0) -> dict[str, Any]:
+    def end(self, card: AttemptMeta, status: ev.ExitStatus, oom_kills: int = 0) -> dict[str, Any]:
         self.step(ev.MainExited(card.key, status, oom_kills))
-        effects = self.step(ev.GroupEmpty(card.key))
+        effects = self.step(ev.CgroupEmpty(card.key))
         [announced] = [effect for effect in of(effects, ev.Announce) if effect.kind == "exited"]
         ended: dict[str, Any] = announced.record["exit"]
         return ended
@@ -73,5 +73,5 @@ def of(effects: list[ev.Effect], kind: type[Kind]) -> list[Kind]:
 
 
 def refusal(effects: list[ev.Effect]) -> str:
-    [refused] = of(effects, ev.Refuse)
+    [refused] = of(effects, ev.Reject)
     return refused.code

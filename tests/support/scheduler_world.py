@@ -9,9 +9,9 @@ import numpy as np
 
 from scheduler import commands
 from scheduler.engine import gpus
-from scheduler.engine.drafts import draft
+from scheduler.engine.drafts import make_plan
 from scheduler.model import NO_GPUS, Capacity, Exit, Gpus, Limits, ResolvedJob, RestartPolicy, Workload
-from scheduler.state import JobResult, NodeResult, PlanResult, State, StatusResult
+from scheduler.state import JobResult, NodeResult, PlanResult, FSM, StatusResult
 from scheduler.state.results import LossResult, PoolResult
 
 GIB = 1 << 30
@@ -56,7 +56,7 @@ class World:
     """One state, its index and a clock that the test moves."""
 
     def __init__(self, *nodes: str, cpu: int = 4000, memory: int = 4 * GIB, pids: int = 1000) -> None:
-        self.state = State()
+        self.state = FSM()
         self.now_ms = 1_000_000
         self.log: list[bytes] = []
         self._request = 0
@@ -118,7 +118,7 @@ class World:
         return self.apply(commands.Plan(placements, "n1", "test", self.now_ms))
 
     def schedule(self, **options: Any) -> PlanResult:
-        return self.plan(*draft(self.state, self.now_ms, **options).placements)
+        return self.plan(*make_plan(self.state, self.now_ms, **options).placements)
 
     def at(self, allocation: str, node: str, **changes: Any) -> commands.Placement:
         """A placement that is right in everything not said."""
@@ -164,13 +164,13 @@ class World:
     def ends(self, allocation: str, end: Exit = OK) -> StatusResult:
         return self.report(allocation, "exited", end)
 
-    def shown(self, allocation: str) -> dict[str, Any]:
+    def formatted(self, allocation: str) -> dict[str, Any]:
         found = self.state.allocation(allocation)
         assert found is not None
         return found
 
     def state_of(self, allocation: str) -> str:
-        return str(self.shown(allocation)["state"])
+        return str(self.formatted(allocation)["state"])
 
     def free(self, node: str) -> tuple[int, int, int]:
         found = self.state.node(node)
@@ -180,17 +180,17 @@ class World:
         )  # type: ignore[return-value]
 
 
-def fits_on(state: State, job: str, slot: int, without: Collection[int], count: int = 1) -> bool:
+def fits_on(state: FSM, job: str, slot: int, without: Collection[int], count: int = 1) -> bool:
     """Whether a node would have processors, ports and GPUs for so many more of a job if these attempts were gone."""
-    books, wanted = state.books, state.books.jobs.by_id[job]
-    offered = books.nodes.entries[slot].capacity.cpu_millicores * books.pools.overcommit("default").cpu_percent // 100
-    free = offered - books.nodes.used(slot).cpu_millicores
-    free += sum(books.attempts.need(row).cpu_millicores for row in without)
-    devices = np.array(books.nodes.gpus.free_of(slot))
+    store, wanted = state.store, state.store.jobs.by_id[job]
+    offered = store.nodes.entries[slot].capacity.cpu_millicores * store.pools.overcommit("default").cpu_percent // 100
+    free = offered - store.nodes.used(slot).cpu_millicores
+    free += sum(store.attempts.need(row).cpu_millicores for row in without)
+    devices = np.array(store.nodes.gpus.free_of(slot))
     for row in without:
-        if (held := books.attempts.gpus.get(row)) is not None:
+        if (held := store.attempts.gpus.get(row)) is not None:
             devices[list(held.devices)] += held.thousandths
-    holders = [books.nodes.port_holders.get(port, {}).get(slot) for port in wanted.ports]
+    holders = [store.nodes.port_holders.get(port, {}).get(slot) for port in wanted.ports]
     is_open = all(row is None or row in without for row in holders) and not (wanted.ports and count > 1)
-    has_gpus = gpus.times(devices, wanted.spec.gpu_thousandths, count) == count
+    has_gpus = gpus.fit_count(devices, wanted.spec.gpu_thousandths, count) == count
     return is_open and free >= count * wanted.need.cpu_millicores and has_gpus

@@ -12,14 +12,14 @@ from typing import Any
 
 import structlog
 
-from cluster.dice import SeededDice
+from cluster.dice import SeededRng
 from raft.errors import NotLeader, OutcomeUnknown
 from scheduler import commands
 from scheduler.model import Capacity
-from scheduler.placing import Placing
+from scheduler.placing import SchedulingService
 from scheduler.proposals import Applied
-from scheduler.shards import OwnerKeeper
-from scheduler.state import State
+from scheduler.shards import ShardController
+from scheduler.state import FSM
 from tests.support.scheduler_world import GIB, job
 
 EPOCH_MS = 1_700_000_000_000
@@ -40,10 +40,10 @@ class SimReplica:
 
     def reset(self) -> None:
         """An empty memory."""
-        self.state = State()
+        self.state = FSM()
         self.applied = asyncio.Event()
-        self.placing = Placing(
-            node=self.name, consensus=self, door=self, state=self.state, roster=self,  # type: ignore[arg-type]
+        self.scheduling = SchedulingService(
+            node=self.name, consensus=self, proposer=self, state=self.state, health=self,  # type: ignore[arg-type]
             now_s=self.cluster.now_s, wall_ms=self.cluster.wall_ms, log=self.cluster.log,
         )  # fmt: skip
         self.tasks: list[asyncio.Task[None]] = []
@@ -74,13 +74,13 @@ class SimReplica:
     def start(self) -> None:
         self.up = True
         self.started_s = self.cluster.now_s()
-        self.tasks = [asyncio.create_task(self._apply()), asyncio.create_task(self.placing.run())]
-        self.placing.leader_changed()
+        self.tasks = [asyncio.create_task(self._apply()), asyncio.create_task(self.scheduling.run())]
+        self.scheduling.leader_changed()
 
-    def lead(self) -> None:
-        keeper = OwnerKeeper(
+    def become_leader(self) -> None:
+        keeper = ShardController(
             node=self.name, consensus=self, state=self.state, members=lambda: self.cluster.names,
-            following=self.cluster.following, count_live=self.placing.count_live, now_s=self.cluster.now_s,
+            following=self.cluster.following, on_live=self.scheduling.set_live_replicas, now_s=self.cluster.now_s,
             wall_ms=self.cluster.wall_ms, log=self.cluster.log,
         )  # fmt: skip
 
@@ -108,14 +108,14 @@ class SimReplica:
                 self.cluster.saw(self.name, result)
             self.applied.set()
             self.applied = asyncio.Event()
-            self.placing.applied(self.state.index)
+            self.scheduling.applied(self.state.index)
 
 
 class ShardCluster:
     """Replicas n1 … nN over one log, and the nodes that they place on."""
 
     def __init__(self, replicas: int, nodes: int, seed: int) -> None:
-        self.dice = SeededDice(seed)
+        self.rng = SeededRng(seed)
         self.log = structlog.get_logger()
         self.names = [f"n{number}" for number in range(1, replicas + 1)]
         self.entries: list[bytes] = []
@@ -124,7 +124,7 @@ class ShardCluster:
         self.leader: str | None = None
         self.nodes = [f"node-{number:05}" for number in range(nodes)]
         self.sessions = dict.fromkeys(self.nodes, (0, 0))
-        self.oracle = State()
+        self.oracle = FSM()
         self.changes: list[tuple[float, str, dict[str, Any]]] = []
         """(virtual seconds, kind, fields) of every change, as the log has it."""
         self.replicas = {name: SimReplica(self, name) for name in self.names}
@@ -140,7 +140,7 @@ class ShardCluster:
         return EPOCH_MS + int(self.now_s() * 1000)
 
     async def hop(self) -> None:
-        await asyncio.sleep(self.dice.below(HOP_MS_MAX * 1000) / 1e6)
+        await asyncio.sleep(self.rng.below(HOP_MS_MAX * 1000) / 1e6)
 
     def append(self, data: bytes) -> Any:
         """The log decides: apply to the oracle, keep its answer, wake the replicas."""
@@ -163,7 +163,7 @@ class ShardCluster:
         to = self.leader
         done = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_later(
-            self.dice.below(HOP_MS_MAX * 1000) / 1e6, self._arrive, to, data, done
+            self.rng.below(HOP_MS_MAX * 1000) / 1e6, self._arrive, to, data, done
         )  # goes on also when the sender dies meanwhile
         result = await done
         await self.hop()
@@ -191,10 +191,10 @@ class ShardCluster:
 
     def elect(self, name: str) -> None:
         self.leader = name
-        self.replicas[name].lead()
+        self.replicas[name].become_leader()
         for replica in self.replicas.values():
             if replica.up:
-                replica.placing.leader_changed()
+                replica.scheduling.leader_changed()
 
     async def kill(self, name: str) -> None:
         """Kill a replica; another one leads shortly after if it led."""
@@ -218,7 +218,7 @@ class ShardCluster:
 
     def owners(self) -> dict[str, str | None]:
         """Node to owner, as committed."""
-        shards = self.oracle.books.shards
+        shards = self.oracle.store.shards
         return {node: shards.owner(node) for node in self.nodes}
 
     async def stop(self) -> None:

@@ -12,10 +12,10 @@ import msgspec
 import structlog
 
 from chaos.sim.effects import EffectStore
-from chaos.sim.host import Process
+from chaos.sim.host import SimProcess
 from chaos.sim.links import CUT
 from chaos.sim.node import SimNode
-from chaos.sim.processes import Traits
+from chaos.sim.processes import KernelFeatures
 from chaos.sim.world import World
 from cluster.settings import ClusterSection, Config, LeaseSection, ReplicaSection, SecuritySection, TraceSection
 from scheduler.assembly import Replica
@@ -43,9 +43,9 @@ def config_of(name: str) -> Config:
 
 
 class SimCluster:
-    def __init__(self, world: World, nodes: int, traits: Traits | None = None) -> None:
+    def __init__(self, world: World, nodes: int, traits: KernelFeatures | None = None) -> None:
         self.world = world
-        self.replicas: dict[str, Process] = {}
+        self.replicas: dict[str, SimProcess] = {}
         for name in REPLICAS:
             self.replicas[name] = world.host(name).spawn("replica", _replica)
         self.caller = world.host("caller")

@@ -12,7 +12,7 @@ from agents.settings import AgentSettings
 from chaos.sim.effects import EffectStore
 from chaos.sim.host import SimHost
 from chaos.sim.node import SimNode
-from chaos.sim.processes import Traits
+from chaos.sim.processes import KernelFeatures
 from chaos.sim.world import World
 from cluster.trace import Tracer
 from scheduler.model import Limits, Workload
@@ -31,7 +31,9 @@ def assignment(
 ) -> Assignment:
     words = command or ("/bin/sim-run", "forever", "0", "obeys", "alone", "lean", "quiet")
     limits = Limits(100, 1 << 20, 10)
-    work = Workload("web", "default", "service", words, {}, limits, (), grace_s, on_disconnect, active_deadline_s=active_deadline_s)
+    work = Workload(
+        "web", "default", "service", words, {}, limits, (), grace_s, on_disconnect, active_deadline_s=active_deadline_s
+    )
     return Assignment(allocation, epoch, 1, work)
 
 
@@ -57,7 +59,7 @@ def settings_for(name: str, *replicas: str, **changes: Any) -> AgentSettings:
 class Bed:
     """One node in one world; `drive` runs a test's coroutine as a process of the machine."""
 
-    def __init__(self, world: World, *, traits: Traits | None = None, name: str = "a1") -> None:
+    def __init__(self, world: World, *, traits: KernelFeatures | None = None, name: str = "a1") -> None:
         self.world = world
         self.host = world.host(name)
         self.store = EffectStore(trace_of(world.host("store"), "store"))
@@ -98,7 +100,7 @@ def events_of(world: World, kind: str) -> list[tuple[int, dict[str, Any]]]:
     """(milliseconds, fields) of all events of this kind, as a trace's reader orders them."""
     found = [
         (record[3], *life, record[0], record[5])
-        for life, records in world.recording.lives.items()
+        for life, records in world.recording.records_by_process.items()
         for record in records
         if record[4] == kind
     ]

@@ -10,8 +10,8 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from chaos.sim.host import Process, ProcessHost, SimHost
-from chaos.sim.messages import MessageEnd, dial, listen
+from chaos.sim.host import SimProcess, ProcessHost, SimHost
+from chaos.sim.messages import MessageEndpoint, dial, listen
 from chaos.sim.world import World
 
 MS = 1_000_000
@@ -35,7 +35,7 @@ class Side:
         self.reads = asyncio.Event()
         self.reads.set()
 
-    def hear(self, what: Any) -> None:
+    def receive(self, what: Any) -> None:
         self.heard.append((self.world.now_ns / MS, what))
 
     @property
@@ -57,7 +57,7 @@ class Pair:
         self.world = world
         self.hosts = {name: world.hosts.get(name) or world.host(name) for name in ("a", "b")}
         self.a, self.b = Side(world), Side(world)
-        self.processes: dict[str, Process] = {}
+        self.processes: dict[str, SimProcess] = {}
         self.tasks: list[asyncio.Task[Any]] = []
 
     @property
@@ -104,17 +104,17 @@ class MessagePair(Pair):
         listen(self.world.network, PORT, lambda end: self.tasks.append(loop.create_task(self._talk(self.b, end))))
         await loop.create_future()
 
-    async def _talk(self, side: Side, end: MessageEnd) -> None:
+    async def _talk(self, side: Side, end: MessageEndpoint) -> None:
         side.send = lambda number: end.send(number, 8)
         side.abort = lambda lingers: end.abort(lingers=bool(lingers))
         try:
             while True:
                 await side.reads.wait()
-                side.hear(await end.receive())
+                side.receive(await end.receive())
         except EOFError:
-            side.hear("eof")
+            side.receive("eof")
         except OSError as error:
-            side.hear(type(error).__name__)
+            side.receive(type(error).__name__)
         await asyncio.get_running_loop().create_future()
 
 
@@ -136,11 +136,11 @@ class StreamPair(Pair):
         try:
             while True:
                 await side.reads.wait()
-                side.hear(int.from_bytes(await reader.readexactly(8)))
+                side.receive(int.from_bytes(await reader.readexactly(8)))
         except asyncio.IncompleteReadError:
-            side.hear("eof")
+            side.receive("eof")
         except OSError as error:
-            side.hear(type(error).__name__)
+            side.receive(type(error).__name__)
         await asyncio.get_running_loop().create_future()
 
 

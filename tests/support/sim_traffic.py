@@ -19,7 +19,7 @@ from aiohttp import web
 
 from chaos.sim.host import ProcessHost
 from chaos.sim.links import CUT, Impairment
-from chaos.sim.messages import MessageEnd, dial, listen
+from chaos.sim.messages import MessageEndpoint, dial, listen
 from chaos.sim.world import World
 
 SERVERS = ("s1", "s2", "s3")
@@ -100,13 +100,13 @@ def _server(world: World) -> Any:
     async def main(host: ProcessHost) -> None:
         tasks: set[asyncio.Task[None]] = set()
 
-        async def answer(end: MessageEnd) -> None:
+        async def answer(end: MessageEndpoint) -> None:
             while True:
                 asked = await end.receive()
                 await asyncio.sleep(random.random() / 100)
                 end.send(f"{uuid.uuid4()} {asked}", 50)
 
-        def take(end: MessageEnd) -> None:
+        def take(end: MessageEndpoint) -> None:
             task = asyncio.ensure_future(answer(end))
             tasks.add(task)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 from zlib import crc32
 
-from chaos.exhaustive.words import entry_told, told
+from chaos.exhaustive.words import describe_entry, describe_message
 from raft.changes import AddMember, Change, RemoveMember
 from raft.configuration import enter_joint
 from raft.core import Core, CoreConfig, Recovered
@@ -27,7 +27,7 @@ from raft.events import (
     ChunkTaken,
     Digested,
     Event,
-    HandOver,
+    TransferLeadership,
     PeerGone,
     Persisted,
     Proposal,
@@ -41,9 +41,9 @@ from raft.events import (
     WritesTimed,
 )
 from raft.messages import HardState, Message, Snapshot, SnapshotChunk
-from tests.support.raft_table import FIXED_T, MS, FixedDice, T, log_of
-from tests.support.stage_replica import Place
-from tests.support.stage_words import configuration_shown, effect_shown, log_shown, written
+from tests.support.raft_table import FIXED_T, MS, FixedRng, T, log_of
+from tests.support.stage_replica import StageReplica
+from tests.support.stage_words import describe_configuration, describe_effect, describe_log, describe_write
 
 SNAPSHOT_BYTES = 12
 
@@ -69,7 +69,7 @@ class Stage:
     def __init__(self) -> None:
         self.now = 0
         self.config: dict[str, Any] = {}
-        self.places: dict[str, Place] = {}
+        self.places: dict[str, StageReplica] = {}
         self.mail: list[tuple[str, str, str, Message]] = []
         self.lines: list[str] = []
         self._calls = 0
@@ -91,26 +91,26 @@ class Stage:
         """`members 3 [setting=number ...]`: so many formed replicas that hold entry 1, at rest."""
         names = [f"n{number}" for number in range(1, int(count) + 1)]
         self.config = {key: int(value) for key, _, value in (option.partition("=") for option in options)}
-        self.places = {name: Place(name) for name in names}
+        self.places = {name: StageReplica(name) for name in names}
         for name in names:
-            self._holds(name, [1])
+            self._converges(name, [1])
 
     def do_empty(self, count: str) -> None:
         """`empty 3`: so many replicas with empty disks."""
-        self.places = {name: Place(name) for name in [f"n{number}" for number in range(1, int(count) + 1)]}
+        self.places = {name: StageReplica(name) for name in [f"n{number}" for number in range(1, int(count) + 1)]}
         for name in self.places:
             self._start(name)
 
     def do_log(self, name: str, *terms: str) -> None:
         """`log n1 1 1 2`: the replica begins with these terms in its log, all durable."""
-        self._holds(name, [int(term) for term in terms])
+        self._converges(name, [int(term) for term in terms])
 
     def do_term(self, name: str, term: str, *vote: str) -> None:
         """`term n1 3 [n2]`: the replica begins in this term, with its vote given to n2."""
         self.places[name].hard = HardState(int(term), vote[0] if vote else None)
         self._start(name)
 
-    def _holds(self, name: str, terms: list[int]) -> None:
+    def _converges(self, name: str, terms: list[int]) -> None:
         place = self.places[name]
         place.disk, place.hard = log_of(self.places, terms), HardState(terms[-1], None)
         self._start(name)
@@ -121,11 +121,11 @@ class Stage:
             id=name,
             store_id=place.store,
             peers=tuple(self.places),
-            founds=place.founds,
+            may_bootstrap=place.may_bootstrap,
             **{**FIXED_T, "snapshot_chunk_bytes": 4, "snapshot_catchup_entries": 0, **self.config},
         )
         recovered = Recovered(place.hard, place.disk, place.base, place.newest)
-        place.core = Core(config, recovered, FixedDice(int(name[1:])), self.now)
+        place.core = Core(config, recovered, FixedRng(int(name[1:])), self.now)
         place.writes, place.held = [], []
 
     # -- time ----------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ class Stage:
     def do_hand_over(self, name: str, *to: str) -> None:
         """`hand-over n1 [n2]`: the leader is asked to let another one lead."""
         self._calls += 1
-        self._step(name, HandOver(self.now, self._calls, to[0] if to else None))
+        self._step(name, TransferLeadership(self.now, self._calls, to[0] if to else None))
 
     def do_gone(self, name: str, peer: str) -> None:
         """`gone n2 n1`: n2's link from n1 closed, and n1's machine says that nobody listens."""
@@ -181,19 +181,19 @@ class Stage:
 
     def do_add(self, name: str, member: str) -> None:
         """`add n1 n4`: an operator has the leader take n4 in."""
-        self._change(name, AddMember(member, f"{member}:1"))
+        self._write(name, AddMember(member, f"{member}:1"))
 
     def do_remove(self, name: str, member: str) -> None:
         """`remove n1 n3`: an operator has the leader go on without n3."""
-        self._change(name, RemoveMember(member))
+        self._write(name, RemoveMember(member))
 
     def do_arrive(self, name: str) -> None:
         """`arrive n4`: a replica that no configuration knew begins with an empty disk."""
-        self.places[name] = Place(name)
-        self.places[name].founds = False
+        self.places[name] = StageReplica(name)
+        self.places[name].may_bootstrap = False
         self._start(name)
 
-    def _change(self, name: str, change: Change) -> None:
+    def _write(self, name: str, change: Change) -> None:
         self._calls += 1
         self._step(name, ChangeMembers(self.now, self._calls, change))
 
@@ -247,7 +247,7 @@ class Stage:
         """`crash n1`: the power goes; writes in flight and what waited for them are lost, mail on the way is not."""
         place = self.places[name]
         for write in place.writes:
-            self._say(f"{name} loses write {write.write}: {written(write)}")
+            self._say(f"{name} loses write {write.write}: {describe_write(write)}")
         place.core, place.writes, place.held = None, [], []
 
     def do_restart(self, name: str) -> None:
@@ -257,8 +257,8 @@ class Stage:
 
     def do_wipe(self, name: str, store: str) -> None:
         """`wipe n3 d`: the disk is lost; the replica begins with an empty one, store d."""
-        place = self.places[name] = Place(name)
-        place.store, place.founds = store.rjust(32, "0"), False
+        place = self.places[name] = StageReplica(name)
+        place.store, place.may_bootstrap = store.rjust(32, "0"), False
         self.mail = [each for each in self.mail if each[2] != name]
         self._start(name)
 
@@ -303,12 +303,12 @@ class Stage:
     def do_drop(self, *links: str) -> None:
         """`drop n1->n2`: what is on the way is lost."""
         for sender, _, to, message in self._taken(links):
-            self._say(f"{sender}->{to} is lost: {told(message)}")
+            self._say(f"{sender}->{to} is lost: {describe_message(message)}")
 
     def do_mail(self) -> None:
         """`mail`: what is on the way."""
         for sender, _, to, message in self.mail:
-            self._say(f"{sender}->{to} {told(message)}")
+            self._say(f"{sender}->{to} {describe_message(message)}")
 
     def _taken(self, links: tuple[str, ...]) -> list[tuple[str, str, str, Message]]:
         wanted = [link.split("->") for link in links]
@@ -321,7 +321,7 @@ class Stage:
         return taken
 
     def _arrives(self, sender: str, store: str, to: str, message: Message) -> None:
-        self._say(f"{sender}->{to} {told(message)}")
+        self._say(f"{sender}->{to} {describe_message(message)}")
         self._indent = "  "
         try:
             self._step(to, Received(self.now, sender, message, store))
@@ -398,18 +398,18 @@ class Stage:
                 continue
             vote = f", vote {core.voted_for}" if core.voted_for else ""
             leader = f" of {core.leader}" if core.leader and core.role is not Role.LEADER else ""
-            self._say(f"{name} {core.role}{leader}, term {core.term}{vote}, log {log_shown(core)}")
+            self._say(f"{name} {core.role}{leader}, term {core.term}{vote}, log {describe_log(core)}")
 
     def do_progress(self, name: str) -> None:
         """`progress n1`: what the leader knows of each follower."""
         for peer, progress in self._core(name).progress.items():
             waits = f", {progress.inflight_messages} messages in flight" if progress.inflight_messages else ""
-            self._say(f"{peer} {progress.pace}, match {progress.match}, next {progress.next}{waits}")
+            self._say(f"{peer} {progress.state}, match {progress.match}, next {progress.next}{waits}")
 
     def do_configuration(self, name: str) -> None:
         """`configuration n1`: the configuration that counts there."""
         configuration = self._core(name).configuration
-        self._say(configuration_shown(configuration) if configuration else "none")
+        self._say(describe_configuration(configuration) if configuration else "none")
 
     # -- effects -------------------------------------------------------------------------------
 
@@ -424,22 +424,22 @@ class Stage:
 
     def _step(self, name: str, event: Event) -> None:
         for effect in self._core(name).step(event):
-            self._carry_out(name, effect)
+            self._execute(name, effect)
 
-    def _carry_out(self, name: str, effect: Effect) -> None:
+    def _execute(self, name: str, effect: Effect) -> None:
         place = self.places[name]
         match effect:
             case Persist():
                 place.writes.append(effect)
-                self._say(f"{name} write {effect.write}: {written(effect)}")
+                self._say(f"{name} write {effect.write}: {describe_write(effect)}")
             case Send(to=to, message=message, after_persist=waits):
                 if waits and place.writes:
                     place.held.append((place.writes[-1].write, effect))
-                    self._say(f"{name}->{to} {told(message)}  (waits for write {place.writes[-1].write})")
+                    self._say(f"{name}->{to} {describe_message(message)}  (waits for write {place.writes[-1].write})")
                 else:
                     self._leaves(name, to, message)
             case Apply(entries=entries):
-                self._say(f"{name} applies {' '.join(map(entry_told, entries))}")
+                self._say(f"{name} applies {' '.join(map(describe_entry, entries))}")
                 self._step(name, ApplyDone(self.now, entries[-1].index))
             case SendChunk():
                 data = bytes(min(effect.bytes_max, SNAPSHOT_BYTES - effect.offset))
@@ -450,18 +450,18 @@ class Stage:
                 place.newest = snapshot
                 self._say(f"{name} restores the state at {snapshot.index}@{snapshot.term}")
             case _:
-                self._say(effect_shown(name, effect))
+                self._say(describe_effect(name, effect))
 
     def _leaves(self, name: str, to: str, message: Message) -> None:
         self.mail.append((name, self.places[name].store, to, message))
-        self._say(f"{name}->{to} {told(message)}")
+        self._say(f"{name}->{to} {describe_message(message)}")
 
     def _take(self, name: str, chunk: SnapshotChunk) -> None:
         """As the snapshot store does it: only the piece that comes next is written."""
         place, snapshot = self.places[name], chunk.snapshot
-        have = place.parts.get(snapshot, 0)
+        have = place.separates.get(snapshot, 0)
         if chunk.data and chunk.offset == have:
-            have = place.parts[snapshot] = have + len(chunk.data)
+            have = place.separates[snapshot] = have + len(chunk.data)
         if have < snapshot.size_bytes:
             self._step(name, ChunkTaken(self.now, snapshot, have))
             return

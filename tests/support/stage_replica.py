@@ -7,24 +7,24 @@ from raft.effects import (
     Persist,
     Send,
 )
-from raft.log import WHOLE
+from raft.log import EMPTY_BASE
 from raft.messages import Entry, HardState, Snapshot, SnapshotId
 from tests.support.raft_table import store_of
 
 
-class Place:
+class StageReplica:
     """One replica and its disk."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.store = store_of(name)
-        self.founds = True
+        self.may_bootstrap = True
         self.hard = HardState(0, None)
-        self.base = WHOLE
+        self.base = EMPTY_BASE
         self.disk: tuple[Entry, ...] = ()
         self.snapshots: dict[SnapshotId, Snapshot] = {}
         self.newest: Snapshot | None = None
-        self.parts: dict[SnapshotId, int] = {}
+        self.separates: dict[SnapshotId, int] = {}
         self.writes: list[Persist] = []
         self.held: list[tuple[int, Send]] = []
         self.core: Core | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.exhaustive.words import entry_told, short
+from chaos.exhaustive.words import describe_entry, short_store_id
 from raft.configuration import members
 from raft.core import Core
 from raft.effects import (
@@ -11,8 +11,8 @@ from raft.effects import (
     Committed,
     Diverged,
     Effect,
-    HandedOver,
-    HandOverRefused,
+    LeadershipTransferred,
+    TransferRefused,
     Installed,
     MembersChanged,
     Persist,
@@ -33,14 +33,14 @@ from raft.effects import (
 from raft.messages import Configuration
 
 
-def effect_shown(name: str, effect: Effect) -> str:
+def describe_effect(name: str, effect: Effect) -> str:
     """Describe an effect in one line."""
     match effect:
         case RoleChanged(role=Role.LEADER, term=term, why=why):
             return f"{name} leads term {term}: {why}"
         case RoleChanged(role=role, term=term, leader=leader, why=why):
             return f"{name} {role}{f' of {leader}' if leader else ''}, term {term}: {why}"
-        case TimeoutChanged(waits=waits, timeout_ns=timeout_ns, why=why):
+        case TimeoutChanged(kind=waits, timeout_ns=timeout_ns, why=why):
             return f"{name} {waits} timeout is {timeout_ns // 1_000_000} ms: {why}"
         case SlowDisks(disks=disks):
             return f"{name} slow disks: {', '.join([disk for disk, _ in disks]) or 'none'}"
@@ -59,7 +59,7 @@ def effect_shown(name: str, effect: Effect) -> str:
         case ReadRefused(id=read, code=code, leader=leader):
             return f"{name} read {read} rejected: {code}{f', {leader} leads' if leader else ''}"
         case Reconfigured(index=index, configuration=configuration):
-            text = configuration_shown(configuration) if configuration else "none"
+            text = describe_configuration(configuration) if configuration else "none"
             return f"{name} configuration of entry {index}: {text}"
         case Installed(base=base):
             return f"{name} its log now starts after {base.index}@{base.term} on disk"
@@ -73,9 +73,9 @@ def effect_shown(name: str, effect: Effect) -> str:
             return f"{name} wants a snapshot after {after}"
         case TakeDigest(index=index):
             return f"{name} wants the digest of its state at {index}"
-        case HandedOver(id=call, leader=leader):
+        case LeadershipTransferred(id=call, leader=leader):
             return f"{name} transfer {call} is done: {leader} leads"
-        case HandOverRefused(id=call, code=code):
+        case TransferRefused(id=call, code=code):
             return f"{name} transfer {call} rejected: {code}"
         case MembersChanged(id=call, index=index):
             return f"{name} membership change {call} is done at entry {index}"
@@ -85,14 +85,14 @@ def effect_shown(name: str, effect: Effect) -> str:
             raise AssertionError(f"no description for effect: {effect}")
 
 
-def written(write: Persist) -> str:
+def describe_write(write: Persist) -> str:
     parts = []
     if write.base is not None:
         parts.append(f"a log that starts after {write.base.index}@{write.base.term}")
     if write.hard_state is not None:
         vote = f", vote {write.hard_state.voted_for}" if write.hard_state.voted_for else ""
         parts.append(f"term {write.hard_state.term}{vote}")
-    parts += [entry_told(entry) for entry in write.entries]
+    parts += [describe_entry(entry) for entry in write.entries]
     return "; ".join(parts) or "the suffix is truncated"
 
 
@@ -100,7 +100,7 @@ def span(first: int, last: int) -> str:
     return str(first) if first == last else f"{first}..{last}"
 
 
-def log_shown(core: Core) -> str:
+def describe_log(core: Core) -> str:
     log, marks = core.log, []
     if log.base_index:
         marks.append(f"({log.base_index}@{log.base.term})")
@@ -114,9 +114,9 @@ def log_shown(core: Core) -> str:
     return " ".join(marks) or "empty"
 
 
-def configuration_shown(configuration: Configuration) -> str:
+def describe_configuration(configuration: Configuration) -> str:
     def named(stores: dict[str, str]) -> str:
-        return " ".join([f"{name}:{short(store)}" for name, store in sorted(stores.items())])
+        return " ".join([f"{name}:{short_store_id(store)}" for name, store in sorted(stores.items())])
 
     parts = [f"voters {named(configuration.voters)}"]
     if configuration.outgoing:
@@ -126,5 +126,5 @@ def configuration_shown(configuration: Configuration) -> str:
     if awaited := [name for name in sorted(configuration.addresses) if name not in members(configuration)]:
         parts.append(f"awaited {' '.join(awaited)}")
     if configuration.retired:
-        parts.append(f"retired {' '.join(map(short, configuration.retired))}")
+        parts.append(f"retired {' '.join(map(short_store_id, configuration.retired))}")
     return ", ".join(parts)

@@ -4,35 +4,35 @@ from __future__ import annotations
 
 from typing import Any
 
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.jobs import JobRecord
 
 
-def whole(state: State) -> dict[str, Any]:
+def whole(state: FSM) -> dict[str, Any]:
     """Everything that a caller could see of a state; of queues only their members, since their order is not kept."""
-    books = state.books
-    jobs, nodes, attempts = books.jobs, books.nodes, books.attempts
+    store = state.store
+    jobs, nodes, attempts = store.jobs, store.nodes, store.attempts
     return {
         "at": (state.index, state.term),
         "digest": state.digest(),
         "jobs": [_job(record) for record in jobs],
-        "counters": (jobs.next_number, jobs.replicas_total, list(jobs.finished.items()), sorted(jobs.waiting)),
+        "counters": (jobs.next_number, jobs.replicas_total, list(jobs.finished.items()), sorted(jobs.pending)),
         "nodes": [(slot, entry, nodes.used(slot), sorted(nodes.rows[slot])) for slot, entry in nodes.entries.items()],
         "names": (list(nodes.names), dict(nodes.slot_of)),
         "stops": [nodes.stops.of(slot) for slot in range(len(nodes))],
         "ports": {port: dict(sorted(holders.items())) for port, holders in sorted(nodes.port_holders.items())},
-        "labels": {label: sorted(holders) for label, holders in sorted(nodes.marks.labels.items())},
-        "taints": {str(taint): sorted(holders) for taint, holders in nodes.marks.taints.items()},
+        "labels": {label: sorted(holders) for label, holders in sorted(nodes.label_index.labels.items())},
+        "taints": {str(taint): sorted(holders) for taint, holders in nodes.label_index.taints.items()},
         "attempts": [
             [column[row] for column in attempts.table.columns.values()] for row in attempts.used_rows().tolist()
         ],
         "free": (attempts.table.rows, list(attempts.table._free)),
-        "sessions": books.clients.opened_after(0),
-        "locks": list(books.locks.named),
-        "reserved": books.reservations.standing() and books.reservations.standing()[1],
+        "sessions": store.clients.opened_after(0),
+        "locks": list(store.locks.named),
+        "reserved": store.reservations.active() and store.reservations.active()[1],
         "namespaces": (
-            list(books.namespaces.named),
-            {name: books.namespaces.usage.of(name) for name in books.namespaces.usage.names()},
+            list(store.namespaces.named),
+            {name: store.namespaces.usage.of(name) for name in store.namespaces.usage.names()},
         ),
         "shown": [_shown(state, record.id) for record in jobs],
         "desired": [state.desired_for(name) for name in nodes.names],
@@ -40,7 +40,7 @@ def whole(state: State) -> dict[str, Any]:
     }
 
 
-def _shown(state: State, job: str) -> Any:
+def _shown(state: FSM, job: str) -> Any:
     shown = state.job(job)
     assert shown is not None
     del shown["counts"]["backing_off"]  # whether a back-off is over, only a replica's own clock says
@@ -58,8 +58,8 @@ def _job(record: JobRecord) -> dict[str, Any]:
     return {
         **{name: getattr(record, name) for name in plain},
         "replicas": (record.replicas, record.need, record.ports, record.policy),
-        "status": record.standing,
+        "status": record.status,
         "newest": newest,
         "per_node": dict(sorted(record.per_node.items())),
-        "waiting": sorted([*record.waiting.ready(), *record.waiting.later()]),
+        "waiting": sorted([*record.pending.ready(), *record.pending.in_backoff()]),
     }

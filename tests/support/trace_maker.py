@@ -60,10 +60,10 @@ class TraceMaker:
         self.lives[node] = life
         self.all.append(life)
         if node in ALL:
-            self._opens(life)
+            self._released(life)
         return life
 
-    def _opens(self, life: Life) -> None:
+    def _released(self, life: Life) -> None:
         """A replica begins with what its store holds."""
         held = [line for line in self.lines("vote") if line["n"] == life.node]
         voted = max(held, key=lambda line: line["term"], default={"term": 0, "candidate": None})

@@ -13,7 +13,7 @@ START_MS = 1_790_000_000_000
 
 def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) -> Trace:
     """About `size` events, one every 1.2 ms: traffic, lost messages, elections, partitions, work, writes."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     names = [f"n{i + 1}" for i in range(replicas)]
     workers = [f"a{i + 1}" for i in range(agents)]
     numbers = {name: itertools.count(1) for name in (*names, *workers, "client", "proxy")}
@@ -31,9 +31,9 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
     emit(leader, at, "role", role="leader", term=term, leader=leader, why="elected")
     alone = ""
     while len(events) < size:
-        at += dice.expovariate(1 / 4000)
+        at += rng.expovariate(1 / 4000)
         message += 1
-        other = dice.choice([name for name in names if name != leader])
+        other = rng.choice([name for name in names if name != leader])
         if len(events) % 5000 < 12 and not alone:
             alone = leader
             rest = [name for name in names if name != alone]
@@ -58,7 +58,7 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
         mark = {"term": term, "first": index, "index": index, "ph": f"{index:016x}"}
         emit(leader, at + 2200, "commit", **mark, last_term=term, marks=[[index, mark["ph"]]])
         if message % 9 == 0:
-            worker, allocation = dice.choice(workers), f"default/job{message % 7}.{message}"
+            worker, allocation = rng.choice(workers), f"default/job{message % 7}.{message}"
             emit(leader, at + 2300, "place", do="bind", index=index, allocation=allocation, attempt=1, node=worker,
                  job=allocation.rpartition(".")[0], epoch=index, by=leader, why="most free")  # fmt: skip
             run = {"allocation": allocation, "attempt": 1, "epoch": index, "pid": message, "cgroup": "/x"}
@@ -66,8 +66,8 @@ def long_run(size: int, *, replicas: int = 5, agents: int = 8, seed: int = 1) ->
             emit(worker, at + 3000, "run", do="start", **run)
             emit(worker, at + 90_000, "run", do="exit", **run, exit=end)
         if message % 4 == 0:
-            phase = dice.choice(["ok", "ok", "ok", "fail", "info"])
+            phase = rng.choice(["ok", "ok", "ok", "fail", "info"])
             write = {"id": f"r{message}", "client": "client-1", "op": "submit", "key": f"default/job{message % 7}"}
             emit("client", at, "op", ph="invoke", value={}, **write)
-            emit("client", at + dice.uniform(1e3, 4e4), "op", ph=phase, value={"index": index}, code="", **write)
+            emit("client", at + rng.uniform(1e3, 4e4), "op", ph=phase, value={"index": index}, code="", **write)
     return Trace(events)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from agents.alone import alone
+from agents.alone import run_in_task
 
 
 class Lost(Exception):
@@ -35,7 +35,7 @@ async def test_retry_loop_exits_when_cancelled() -> None:
         while rounds < 3:
             rounds += 1
             try:
-                await alone(round_that_fails_when_cancelled())
+                await run_in_task(round_that_fails_when_cancelled())
             except Lost:
                 continue
 
@@ -52,9 +52,9 @@ async def test_results_and_exceptions_propagate() -> None:
             raise Lost
         return value
 
-    assert await alone(answer(4)) == 4
+    assert await run_in_task(answer(4)) == 4
     with pytest.raises(Lost):
-        await alone(answer(-1))
+        await run_in_task(answer(-1))
 
 
 async def test_cancellation_at_the_moment_of_completion_is_not_lost() -> None:
@@ -62,7 +62,7 @@ async def test_cancellation_at_the_moment_of_completion_is_not_lost() -> None:
         return 1
 
     async def waiter() -> None:
-        await alone(quick())
+        await run_in_task(quick())
         await asyncio.sleep(60)
 
     task = asyncio.create_task(waiter())

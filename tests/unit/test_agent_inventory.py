@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from agents import inventory
 from agents.errors import BadAgentConfig
-from agents.usage import UsageBook
+from agents.usage import UsageTracker
 from scheduler.model import Capacity
 
 
@@ -69,17 +69,17 @@ def test_a_negative_number_is_refused():
 
 
 def test_the_node_total_keeps_the_cpu_of_ended_workloads():
-    book = UsageBook()
-    book.take({"default/a.0": (500, 10, 1), "default/b.0": (200, 20, 2)})
-    book.take({"default/b.0": (300, 25, 2)})
+    book = UsageTracker()
+    book.update({"default/a.0": (500, 10, 1), "default/b.0": (200, 20, 2)})
+    book.update({"default/b.0": (300, 25, 2)})
     assert book.by_allocation() == {"default/b.0": (300, 25, 2)}
     assert book.node() == (800, 25)
 
 
 def test_a_new_attempt_that_counts_from_zero_adds_to_the_total():
-    book = UsageBook()
-    book.take({"default/a.0": (500, 10, 1)})
-    book.take({"default/a.0": (3, 10, 1)})
+    book = UsageTracker()
+    book.update({"default/a.0": (500, 10, 1)})
+    book.update({"default/a.0": (3, 10, 1)})
     assert book.node() == (503, 10)
 
 
@@ -87,8 +87,8 @@ def test_a_new_attempt_that_counts_from_zero_adds_to_the_total():
     st.lists(st.dictionaries(st.sampled_from(["a", "b", "c"]), st.tuples(st.integers(0, 99), st.just(1), st.just(1))))
 )
 def test_the_cpu_total_never_goes_down(readings):
-    book, before = UsageBook(), 0
+    book, before = UsageTracker(), 0
     for reading in readings:
-        book.take(reading)
+        book.update(reading)
         assert book.node()[0] >= before
         before = book.node()[0]

@@ -25,11 +25,11 @@ def test_the_deadline_counts_from_the_send() -> None:
 def test_several_heartbeats_per_lease_and_timeout_of_a_third(
     lease_ms: int, configured: tuple[float, float], pace: tuple[float, float]
 ) -> None:
-    assert lease.pace(lease_ms, *configured) == pytest.approx(pace)
+    assert lease.heartbeat_timing(lease_ms, *configured) == pytest.approx(pace)
 
 
 def test_every_grant_and_a_sample_of_renewals_is_traced() -> None:
-    log = lease.LeaseLog(3)
+    log = lease.LeaseTraceSampler(3)
     heard = [log.confirmed(at * S, (at + 10) * S, 1) for at in range(8)]
     assert heard == ["grant", "", "", "renew", "", "", "renew", ""]
     assert log.confirmed(30 * S, 40 * S, 1) == "grant", "the lease had run out"

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agents.log_files import LogFiles
-from agents.logs import LINE_BYTES_MAX, Cursor, Logs, Place, cursor_from, cursor_text, split_lines
+from agents.logs import LINE_BYTES_MAX, Cursor, LogService, StreamPosition, decode_cursor, encode_cursor, split_lines
 from scheduler.session import LogsRequest
 
 ALLOCATION = "default/web.0"
@@ -23,7 +23,7 @@ class Node:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.live: tuple[int, ...] = ()
-        self.logs = Logs(LogFiles(directory).read, lambda allocation: self.live)
+        self.logs = LogService(LogFiles(directory).read, lambda allocation: self.live)
 
     def file(self, stream: str = "stdout", epoch: int = 5) -> Path:
         path = self.directory / "allocations" / f"default_web.0@{epoch}" / stream
@@ -35,7 +35,7 @@ class Node:
             out.write(data)
 
     def read(self, cursor: str = "", lines_max: int = 100, wait_ms: int = 0):
-        return asyncio.run(self.logs.answer(LogsRequest(1, ALLOCATION, cursor, lines_max, wait_ms)))
+        return asyncio.run(self.logs.handle(LogsRequest(1, ALLOCATION, cursor, lines_max, wait_ms)))
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_following_returns_as_soon_as_something_is_written(node):
 
     async def follow():
         request = LogsRequest(1, ALLOCATION, "", 10, 20_000)
-        waiting = asyncio.ensure_future(node.logs.answer(request))
+        waiting = asyncio.ensure_future(node.logs.handle(request))
         node.write(b"here\n")
         return await asyncio.wait_for(waiting, 10)
 
@@ -148,8 +148,8 @@ def test_following_ends_when_the_workload_has_ended(node):
         asked.append(1)
         return (5,) if len(asked) < 3 else ()
 
-    logs = Logs(LogFiles(node.directory).read, live)
-    reply = asyncio.run(asyncio.wait_for(logs.answer(LogsRequest(1, ALLOCATION, "", 10, 20_000)), 10))
+    logs = LogService(LogFiles(node.directory).read, live)
+    reply = asyncio.run(asyncio.wait_for(logs.handle(LogsRequest(1, ALLOCATION, "", 10, 20_000)), 10))
     assert (reply.lines, reply.ended) == ((), True)
 
 
@@ -164,7 +164,7 @@ def test_following_ends_when_the_workload_has_ended(node):
     ],
 )
 def test_a_bad_request_is_answered_with_its_code(node, allocation, cursor, error):
-    reply = asyncio.run(node.logs.answer(LogsRequest(7, allocation, cursor, 10, 0)))
+    reply = asyncio.run(node.logs.handle(LogsRequest(7, allocation, cursor, 10, 0)))
     assert (reply.id, reply.error, reply.ended) == (7, error, True)
 
 
@@ -190,8 +190,8 @@ def test_overlong_line_is_split_at_character_boundaries(node):
 
 @given(st.integers(0, 10**18), *([st.integers(0, 10**18)] * 4))
 def test_cursor_round_trips_through_text(epoch, a, b, c, d):
-    cursor = Cursor(epoch, (Place(a, b), Place(c, d)))
-    assert cursor_from(cursor_text(cursor)) == cursor
+    cursor = Cursor(epoch, (StreamPosition(a, b), StreamPosition(c, d)))
+    assert decode_cursor(encode_cursor(cursor)) == cursor
 
 
 @settings(max_examples=150, deadline=None)

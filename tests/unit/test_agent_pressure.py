@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from agents.pressure import FULL, STAYS_S, DiskCollector, DiskPressure, is_full
+from agents.pressure import DISK_PRESSURE_TAINT, TAINT_HOLD_S, DiskCollector, DiskPressure, is_full
 from scheduler.api.status import node_problems
-from scheduler.taints import spelled
+from scheduler.taints import format_taint
 
 MIB = 1 << 20
 
@@ -45,14 +45,14 @@ def test_the_taint_stays_for_a_while_after_the_last_shortage():
     pressure = DiskPressure(lambda: full)
     assert pressure.taints(5.0) == ()
     full = True
-    assert pressure.taints(6.0) == pressure.taints(7.0) == (FULL,)
+    assert pressure.taints(6.0) == pressure.taints(7.0) == (DISK_PRESSURE_TAINT,)
     full = False
-    assert pressure.taints(7.0 + STAYS_S - 0.1) == (FULL,)
-    assert pressure.taints(7.0 + STAYS_S) == ()
+    assert pressure.taints(7.0 + TAINT_HOLD_S - 0.1) == (DISK_PRESSURE_TAINT,)
+    assert pressure.taints(7.0 + TAINT_HOLD_S) == ()
 
 
 def test_status_reports_disk_pressure():
-    (problem,) = node_problems({"state": "ready", "connected": True, "taints": [spelled(FULL)]})
+    (problem,) = node_problems({"state": "ready", "connected": True, "taints": [format_taint(DISK_PRESSURE_TAINT)]})
     assert "disk pressure" in problem
 
 

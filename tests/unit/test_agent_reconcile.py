@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agents.reconcile import (
-    ENDED_KEPT,
+    EXITED_RETAINED_MAX,
     EXITED,
     RUNNING,
     STARTING,
@@ -61,105 +61,105 @@ def reports(actions: tuple[Action, ...]) -> list[AllocationStatus]:
 
 def test_an_assignment_is_started_once_however_often_it_is_repeated():
     core = Reconciler()
-    assert started(core.desired(desired(11, assignment()))) == [("default/web.0", 10)]
-    assert core.desired(desired(11, assignment())) == ()
-    assert started(core.observed(running())) == []
-    assert core.desired(desired(12, assignment())) == ()
-    assert started(core.observed(exited())) == []
-    assert core.desired(desired(13, assignment())) == ()
+    assert started(core.apply_desired(desired(11, assignment()))) == [("default/web.0", 10)]
+    assert core.apply_desired(desired(11, assignment())) == ()
+    assert started(core.observe(running())) == []
+    assert core.apply_desired(desired(12, assignment())) == ()
+    assert started(core.observe(exited())) == []
+    assert core.apply_desired(desired(13, assignment())) == ()
 
 
 def test_absence_from_a_newer_set_stops_nothing():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running())
-    assert core.desired(desired(12)) == ()
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running())
+    assert core.apply_desired(desired(12)) == ()
     assert core.live() == (("default/web.0", 10),)
 
 
 def test_a_lower_index_or_generation_is_ignored():
     core = Reconciler()
-    core.desired(desired(30, generation=2))
-    assert core.desired(desired(29, assignment(), stops=(stop(),), generation=2)) == ()
-    assert core.desired(desired(99, assignment(), stops=(stop(),), generation=1)) == ()
+    core.apply_desired(desired(30, generation=2))
+    assert core.apply_desired(desired(29, assignment(), stops=(stop(),), generation=2)) == ()
+    assert core.apply_desired(desired(99, assignment(), stops=(stop(),), generation=1)) == ()
     assert core.known_index == 30
-    assert started(core.desired(desired(5, assignment(), generation=3))) == [("default/web.0", 10)]
+    assert started(core.apply_desired(desired(5, assignment(), generation=3))) == [("default/web.0", 10)]
 
 
 def test_stop_order_applies_only_to_its_exact_epoch():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running())
-    core.desired(desired(12, assignment(), stops=(stop(epoch=9), stop(allocation="default/web.1"))))
-    assert ("default/web.0", 10) not in stopped(core.desired(desired(13, assignment(), stops=(stop(epoch=9),))))
-    assert stopped(core.desired(desired(14, assignment(), stops=(stop(),)))) == [("default/web.0", 10)]
-    assert stopped(core.desired(desired(15, assignment(), stops=(stop(),)))) == [], "the order is given once"
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running())
+    core.apply_desired(desired(12, assignment(), stops=(stop(epoch=9), stop(allocation="default/web.1"))))
+    assert ("default/web.0", 10) not in stopped(core.apply_desired(desired(13, assignment(), stops=(stop(epoch=9),))))
+    assert stopped(core.apply_desired(desired(14, assignment(), stops=(stop(),)))) == [("default/web.0", 10)]
+    assert stopped(core.apply_desired(desired(15, assignment(), stops=(stop(),)))) == [], "the order is given once"
 
 
 def test_a_stop_order_in_the_same_set_prevents_the_start():
     core = Reconciler()
-    actions = core.desired(desired(21, assignment(), stops=(stop(),)))
+    actions = core.apply_desired(desired(21, assignment(), stops=(stop(),)))
     assert started(actions) == []
     assert stopped(actions) == [("default/web.0", 10)], "the sandboxer must fence it"
     [report] = reports(core.never_started("default/web.0", 10))
     assert report.state == EXITED
     assert report.exit == Exit(None, None, "stopped", False, "never started")
-    assert core.desired(desired(22, assignment(), stops=(stop(),))) == ()
+    assert core.apply_desired(desired(22, assignment(), stops=(stop(),))) == ()
 
 
 def test_agent_generated_report_has_the_highest_sequence():
     core = Reconciler()
-    core.adopted([running("default/old.0", 3, sequence=70)], sequence=99)
-    core.desired(desired(21, stops=(stop(),)))
+    core.adopt([running("default/old.0", 3, sequence=70)], sequence=99)
+    core.apply_desired(desired(21, stops=(stop(),)))
     [report] = reports(core.never_started("default/web.0", 10))
     assert report.sequence == 100
 
 
 def test_a_newer_epoch_waits_until_the_older_attempt_has_ended():
     core = Reconciler()
-    core.desired(desired(11, assignment(epoch=10)))
-    core.observed(running(epoch=10))
-    assert started(core.desired(desired(21, assignment(epoch=20)))) == []
+    core.apply_desired(desired(11, assignment(epoch=10)))
+    core.observe(running(epoch=10))
+    assert started(core.apply_desired(desired(21, assignment(epoch=20)))) == []
     assert core.unknown() == (("default/web.0", 10),)
-    assert started(core.observed(exited(epoch=10))) == [("default/web.0", 20)]
+    assert started(core.observe(exited(epoch=10))) == [("default/web.0", 20)]
 
 
 def test_an_older_epoch_never_starts_beside_or_after_a_newer_one():
     core = Reconciler()
-    core.adopted([running(epoch=20, sequence=5)], sequence=5)
-    assert started(core.desired(desired(30, assignment(epoch=10)))) == []
-    core.observed(exited(epoch=20, sequence=6))
-    assert started(core.desired(desired(31, assignment(epoch=10)))) == []
+    core.adopt([running(epoch=20, sequence=5)], sequence=5)
+    assert started(core.apply_desired(desired(30, assignment(epoch=10)))) == []
+    core.observe(exited(epoch=20, sequence=6))
+    assert started(core.apply_desired(desired(31, assignment(epoch=10)))) == []
 
 
 def test_stale_set_does_not_restart_an_attempt_whose_exit_is_committed():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running())
-    core.observed(exited())
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running())
+    core.observe(exited())
     core.committed([running(), exited()], index=15)
-    assert core.desired(desired(14, assignment())) == (), "read before the exit was committed"
-    assert core.desired(desired(15, assignment())) == ()
-    assert core.desired(desired(16)) == ()
+    assert core.apply_desired(desired(14, assignment())) == (), "read before the exit was committed"
+    assert core.apply_desired(desired(15, assignment())) == ()
+    assert core.apply_desired(desired(16)) == ()
 
 
 def test_an_attempt_whose_exit_is_committed_is_neither_stopped_nor_reported_again():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running())
-    core.observed(exited())
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running())
+    core.observe(exited())
     core.committed([running(), exited()], index=15)
-    assert core.desired(desired(14, stops=(stop(),))) == (), "read before the exit was committed"
-    assert core.observed(exited()) == (), "an event that was on its way"
+    assert core.apply_desired(desired(14, stops=(stop(),))) == (), "read before the exit was committed"
+    assert core.observe(exited()) == (), "an event that was on its way"
 
 
 def test_committed_running_report_does_not_end_the_attempt():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running())
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running())
     assert core.committed([running()], index=12) == ()
     assert core.live() == (("default/web.0", 10),)
-    assert reports(core.observed(exited())) == [exited()]
+    assert reports(core.observe(exited())) == [exited()]
 
 
 def part(index: int, *assignments: Assignment, more: bool) -> Desired:
@@ -169,68 +169,68 @@ def part(index: int, *assignments: Assignment, more: bool) -> Desired:
 def test_paged_set_is_treated_as_one_set():
     core = Reconciler()
     one, two = assignment("default/a.0", 3), assignment("default/b.0", 4)
-    assert started(core.desired(part(30, one, more=True))) == [("default/a.0", 3)]
-    assert started(core.desired(part(30, two, more=False))) == [("default/b.0", 4)]
-    core.observed(running("default/a.0", 3, 1))
-    core.observed(running("default/b.0", 4, 2))
-    core.observed(running("default/ghost.0", 2, 3))
-    assert core.desired(part(31, one, more=True)) == ()
+    assert started(core.apply_desired(part(30, one, more=True))) == [("default/a.0", 3)]
+    assert started(core.apply_desired(part(30, two, more=False))) == [("default/b.0", 4)]
+    core.observe(running("default/a.0", 3, 1))
+    core.observe(running("default/b.0", 4, 2))
+    core.observe(running("default/ghost.0", 2, 3))
+    assert core.apply_desired(part(31, one, more=True)) == ()
     assert core.unknown() == (), "the rest may be in the next part"
-    assert core.desired(part(31, two, more=False)) == ()
+    assert core.apply_desired(part(31, two, more=False)) == ()
     assert core.unknown() == (("default/ghost.0", 2),)
 
 
 def test_exited_attempt_is_not_restarted_by_the_last_page():
     core = Reconciler()
     both = assignment("default/a.0", 3), assignment("default/b.0", 4)
-    core.desired(desired(30, *both))
-    core.observed(running("default/b.0", 4, 1))
-    core.observed(exited("default/b.0", 4, 2))
+    core.apply_desired(desired(30, *both))
+    core.observe(running("default/b.0", 4, 1))
+    core.observe(exited("default/b.0", 4, 2))
     core.committed([exited("default/b.0", 4, 2)], index=31)
-    core.desired(part(32, both[0], more=True))
-    assert started(core.desired(part(32, both[1], more=False))) == []
+    core.apply_desired(part(32, both[0], more=True))
+    assert started(core.apply_desired(part(32, both[1], more=False))) == []
 
 
 def test_a_set_that_follows_an_unfinished_one_replaces_it():
     core = Reconciler()
     one, two = assignment("default/a.0", 3), assignment("default/b.0", 4)
-    core.desired(part(30, one, more=True))
-    core.observed(running("default/a.0", 3, 1))
-    core.desired(part(31, two, more=False))
+    core.apply_desired(part(30, one, more=True))
+    core.observe(running("default/a.0", 3, 1))
+    core.apply_desired(part(31, two, more=False))
     assert core.unknown() == (("default/a.0", 3),)
 
 
 def test_unlisted_workload_is_reported_but_not_stopped():
     core = Reconciler()
-    adoption = core.adopted([running("default/ghost.0", 4), running("default/future.0", 40, 2)], sequence=2)
+    adoption = core.adopt([running("default/ghost.0", 4), running("default/future.0", 40, 2)], sequence=2)
     assert stopped(adoption) == []
     assert core.unknown() == (), "before the first set nothing is known to be unknown"
-    assert core.desired(desired(30)) == ()
+    assert core.apply_desired(desired(30)) == ()
     assert core.unknown() == (("default/ghost.0", 4),), "a token above the set's index is not judged by it"
-    assert stopped(core.desired(desired(31, stops=(stop("default/ghost.0", 4),)))) == [("default/ghost.0", 4)]
+    assert stopped(core.apply_desired(desired(31, stops=(stop("default/ghost.0", 4),)))) == [("default/ghost.0", 4)]
     assert core.unknown() == ()
 
 
 def test_a_restarted_agent_reports_what_it_adopts_with_the_sandboxers_sequences_in_order():
     core = Reconciler()
-    actions = core.adopted([exited("default/b.0", 7, sequence=9), running("default/a.0", 5, sequence=3)], sequence=9)
+    actions = core.adopt([exited("default/b.0", 7, sequence=9), running("default/a.0", 5, sequence=3)], sequence=9)
     assert [(r.allocation, r.sequence) for r in reports(actions)] == [("default/a.0", 3), ("default/b.0", 9)]
-    assert started(core.desired(desired(20, assignment("default/a.0", 5), assignment("default/b.0", 7)))) == []
+    assert started(core.apply_desired(desired(20, assignment("default/a.0", 5), assignment("default/b.0", 7)))) == []
 
 
 def test_a_record_that_is_starting_is_not_reported_and_not_started_again():
     core = Reconciler()
-    actions = core.adopted([AllocationStatus("default/web.0", 10, 1, STARTING, 0, "", None)], sequence=1)
+    actions = core.adopt([AllocationStatus("default/web.0", 10, 1, STARTING, 0, "", None)], sequence=1)
     assert actions == ()
-    assert core.desired(desired(11, assignment())) == ()
-    assert reports(core.observed(running(sequence=2))) == [running(sequence=2)]
+    assert core.apply_desired(desired(11, assignment())) == ()
+    assert reports(core.observe(running(sequence=2))) == [running(sequence=2)]
 
 
 def test_a_workload_that_a_new_sandboxer_cannot_find_is_lost_and_never_started_again_under_its_epoch():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    core.observed(running(sequence=5))
-    actions = core.adopted([], sequence=5)
+    core.apply_desired(desired(11, assignment()))
+    core.observe(running(sequence=5))
+    actions = core.adopt([], sequence=5)
     [report] = reports(actions)
     assert (report.state, report.sequence) == (EXITED, 6)
     assert report.exit is not None
@@ -240,22 +240,22 @@ def test_a_workload_that_a_new_sandboxer_cannot_find_is_lost_and_never_started_a
 
 def test_in_flight_requests_are_reissued_after_reconnecting():
     core = Reconciler()
-    core.desired(desired(11, assignment("default/new.0", 11), assignment()))
-    core.observed(running())
-    assert stopped(core.desired(desired(21, assignment("default/new.0", 11), stops=(stop(),)))) == [
+    core.apply_desired(desired(11, assignment("default/new.0", 11), assignment()))
+    core.observe(running())
+    assert stopped(core.apply_desired(desired(21, assignment("default/new.0", 11), stops=(stop(),)))) == [
         ("default/web.0", 10)
     ]
-    actions = core.adopted([running()], sequence=1)
+    actions = core.adopt([running()], sequence=1)
     assert started(actions) == [("default/new.0", 11)]
     assert stopped(actions) == [("default/web.0", 10)]
 
 
 def test_a_refused_start_is_tried_again_or_reported_as_failed():
     core = Reconciler()
-    core.desired(desired(11, assignment()))
-    assert core.refused("default/web.0", 10, "busy", retry=True) == ()
+    core.apply_desired(desired(11, assignment()))
+    assert core.start_rejected("default/web.0", 10, "busy", retry=True) == ()
     assert started(core.plan()) == [("default/web.0", 10)]
-    [report] = reports(core.refused("default/web.0", 10, "no such thing", retry=False))
+    [report] = reports(core.start_rejected("default/web.0", 10, "no such thing", retry=False))
     assert report.exit == Exit(None, None, "start-failed", False, "no such thing")
     assert core.plan() == ()
 
@@ -263,9 +263,9 @@ def test_a_refused_start_is_tried_again_or_reported_as_failed():
 def test_records_of_ended_attempts_are_kept_for_their_logs_and_then_forgotten_oldest_first():
     core = Reconciler()
     forgotten: list[Action] = []
-    for number in range(ENDED_KEPT + 2):
+    for number in range(EXITED_RETAINED_MAX + 2):
         status = exited(f"default/job.{number}", number + 1, sequence=number + 1)
-        core.observed(status)
+        core.observe(status)
         forgotten.extend(core.committed([status], index=number + 1))
     assert forgotten == [ForgetWorkload("default/job.0", 1), ForgetWorkload("default/job.1", 2)]
 
@@ -309,7 +309,7 @@ def test_no_order_of_sets_events_and_reconnects_breaks_the_rules(script):
         if step[0] == "desired":
             _, generation, at, wanted, unwanted = step
             before = core.live()
-            actions = core.desired(
+            actions = core.apply_desired(
                 desired(
                     at,
                     *(assignment(*key) for key in wanted),
@@ -326,17 +326,17 @@ def test_no_order_of_sets_events_and_reconnects_breaks_the_rules(script):
             assigned |= set(wanted)
         elif step[0] == "reconnect":
             ordered_starts = [key for key in ordered_starts if key in sandboxer.records]
-            actions = core.adopted(list(sandboxer.records.values()), sandboxer.sequence)
+            actions = core.adopt(list(sandboxer.records.values()), sandboxer.sequence)
         elif step[0] == "started" and step[1] in ordered_starts and step[1] not in sandboxer.records:
-            actions = core.observed(sandboxer.change(step[1], RUNNING))
+            actions = core.observe(sandboxer.change(step[1], RUNNING))
         elif step[0] == "exited" and step[1] in sandboxer.records:
             if sandboxer.records[step[1]].state == RUNNING:
-                actions = core.observed(sandboxer.change(step[1], EXITED))
+                actions = core.observe(sandboxer.change(step[1], EXITED))
                 assert reports(actions) == [sandboxer.records[step[1]]], (
                     "every exit is told: nothing else frees capacity"
                 )
         elif step[0] == "refused" and step[1] in ordered_starts and step[1] not in sandboxer.records:
-            actions = core.refused(*step[1], "why", retry=True)
+            actions = core.start_rejected(*step[1], "why", retry=True)
             ordered_starts.remove(step[1])
         elif step[0] == "commit" and step[1] in sandboxer.records:
             index += 1
@@ -356,46 +356,48 @@ def test_no_order_of_sets_events_and_reconnects_breaks_the_rules(script):
 
 def test_starts_carry_the_registration_of_the_newest_set():
     reconciler = Reconciler()
-    (start,) = reconciler.desired(Desired(3, 10, (assignment(),), (), 7))
+    (start,) = reconciler.apply_desired(Desired(3, 10, (assignment(),), (), 7))
     assert isinstance(start, StartWorkload)
     assert (start.generation, start.registration) == (3, 7)
-    reconciler.refused("default/web.0", 10, "no-lease", retry=True)
-    reconciler.desired(Desired(3, 11, (), (), 9))
+    reconciler.start_rejected("default/web.0", 10, "no-lease", retry=True)
+    reconciler.apply_desired(Desired(3, 11, (), (), 9))
     assert reconciler.plan() == (), "a set that no longer names it does not start it"
 
 
 def test_only_known_unsure_attempts_are_reported():
     reconciler = Reconciler()
-    reconciler.desired(desired(10, assignment()))
+    reconciler.apply_desired(desired(10, assignment()))
     unsure = (("default/web.0", 10), ("default/web.1", 11))
-    assert reports(reconciler.desired(Desired(0, 11, (assignment(),), (), 0, unsure))) == [], "it is only starting"
-    reconciler.observed(running())
-    assert reports(reconciler.desired(Desired(0, 12, (assignment(),), (), 0, unsure))) == [running()]
+    assert reports(reconciler.apply_desired(Desired(0, 11, (assignment(),), (), 0, unsure))) == [], (
+        "it is only starting"
+    )
+    reconciler.observe(running())
+    assert reports(reconciler.apply_desired(Desired(0, 12, (assignment(),), (), 0, unsure))) == [running()]
 
 
 def test_newer_generation_gets_committed_reports_again():
     core = Reconciler()
     lives, ended = assignment("default/web.1", 11), assignment()
-    core.desired(desired(12, lives, ended, generation=1))
-    core.observed(running())
-    core.observed(running("default/web.1", 11, 2))
-    core.observed(exited(sequence=3))
+    core.apply_desired(desired(12, lives, ended, generation=1))
+    core.observe(running())
+    core.observe(running("default/web.1", 11, 2))
+    core.observe(exited(sequence=3))
     core.committed((running(), running("default/web.1", 11, 2), exited(sequence=3)), 13)
-    actions = core.desired(desired(5000, lives, ended, generation=2))
+    actions = core.apply_desired(desired(5000, lives, ended, generation=2))
     assert reports(actions) == [running("default/web.1", 11, 2), exited(sequence=3)]
     assert started(actions) == [], "it is told how it ended, and may place another attempt"
     core.committed(reports(actions), 5001)
-    assert core.desired(desired(5002, lives, ended, generation=2)) == (), "once"
+    assert core.apply_desired(desired(5002, lives, ended, generation=2)) == (), "once"
 
 
 def test_exit_status_is_kept_if_the_sandboxer_died_before_journaling_it():
     core = Reconciler()
     ended = AllocationStatus("default/a.0", 4, 7, "exited", 9, "/a", Exit(3, None, ExitReason.EXITED, True))
     lost = AllocationStatus("default/a.0", 4, 1, "exited", 9, "/a", Exit(None, None, ExitReason.LOST, False))
-    core.adopted([], sequence=0)
-    core.observed(ended)
-    [report] = [action.status for action in core.adopted([lost], sequence=1) if isinstance(action, Report)]
+    core.adopt([], sequence=0)
+    core.observe(ended)
+    [report] = [action.status for action in core.adopt([lost], sequence=1) if isinstance(action, Report)]
     assert (report.sequence, report.exit.code, report.exit.status_known) == (1, 3, True)
     other = Reconciler()
-    [report] = [action.status for action in other.adopted([lost], sequence=1) if isinstance(action, Report)]
+    [report] = [action.status for action in other.adopt([lost], sequence=1) if isinstance(action, Report)]
     assert not report.exit.status_known, "nobody saw it"

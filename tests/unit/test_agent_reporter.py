@@ -39,7 +39,7 @@ def test_a_new_session_gets_the_status_in_flight_at_once():
     reporter = Reporter()
     reporter.add(status(1))
     first = ask(reporter)
-    reporter.session_began()
+    reporter.session_started()
     assert ask(reporter, 0.1) == first
 
 
@@ -79,7 +79,7 @@ def test_unknown_workloads_are_reported_once_per_known_index():
     later = ask(reporter, known_index=12, unknown=ghost)
     assert (later.unknown, later.known_index) == (ghost, 12)
     reporter.committed(later.number)
-    reporter.session_began()
+    reporter.session_started()
     assert ask(reporter, known_index=12, unknown=ghost).unknown == ghost, "the next replica may not have heard of it"
 
 
@@ -89,7 +89,7 @@ def test_due_in_returns_the_time_until_resend():
     reporter.add(status(1))
     ask(reporter, 10.0)
     assert reporter.due_in(11.0) == RESEND_S - 1.0
-    reporter.session_began()
+    reporter.session_started()
     assert reporter.due_in(11.0) == 0.0
 
 
@@ -103,7 +103,7 @@ def test_nothing_is_lost_or_reordered_whatever_sessions_do(script):
             added.append(status(len(added)))
             reporter.add(added[-1])
         elif step == "session":
-            reporter.session_began()
+            reporter.session_started()
         elif step == "wait":
             now += RESEND_S
         elif step == "commit" and last is not None:

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from scheduler.api.jobs import Acknowledged, Jobs, RollbackCall, SubmitCall
+from scheduler.api.jobs import JobWriteResponse, JobHandlers, RollbackRequest, SubmitRequest
 from scheduler.commands import Command, Run, StartRuns
 from scheduler.errors import NeverFits
-from scheduler.model import Timetable, Update
+from scheduler.model import CronSchedule, UpdatePolicy
 from scheduler.proposals import Applied
 from scheduler.state.results import JobResult
 from tests.support.scheduler_world import OK, STOPPED, World, job
 
 
-def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: str = "replaced") -> Jobs:
+def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: str = "replaced") -> JobHandlers:
     """Of a replica with this state, whose proposals are granted; `barrier` happens before a read is confirmed."""
     index = world.state.index + 1
 
@@ -35,11 +35,11 @@ def jobs(world: World, barrier: Callable[[], object] = lambda: None, outcome: st
         node="n2", state=world.state, wall_ms=lambda: 0, door=SimpleNamespace(propose=propose, barrier=confirm),
         trace=SimpleNamespace(emit=lambda *_, **__: None, incarnation=1), fresh=fresh,
     )  # fmt: skip
-    return Jobs(services)
+    return JobHandlers(services)
 
 
-def submit(to: Jobs, **changes: Any) -> Acknowledged:
-    body = SubmitCall({"name": "web", "kind": "batch", "command": ["/bin/true"], **changes}, "again")
+def submit(to: JobHandlers, **changes: Any) -> JobWriteResponse:
+    body = SubmitRequest({"name": "web", "kind": "batch", "command": ["/bin/true"], **changes}, "again")
     return asyncio.run(to.submit(SimpleNamespace(body=body)))  # type: ignore[arg-type]
 
 
@@ -72,7 +72,7 @@ def test_infeasible_job_is_rejected_by_a_replica_that_knows_no_nodes_yet(pool: s
 def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
     world, canary = World("a1"), "default/web.0"
     for version in ("1", "2"):
-        world.submit(job(replicas=2, env={"V": version}, update=Update(unavailable_max=1, canary=1)))
+        world.submit(job(replicas=2, env={"V": version}, update=UpdatePolicy(unavailable_max=1, canary=1)))
         if version == "2":
             world.ends(canary, STOPPED)
         for placed in world.schedule().placed:
@@ -89,16 +89,16 @@ def test_rollback_stops_the_canaries_of_the_abandoned_revision() -> None:
         node="n1", state=world.state, wall_ms=lambda: world.now_ms,
         door=SimpleNamespace(propose=propose, barrier=confirm), trace=SimpleNamespace(emit=lambda *_, **__: None),
     )  # fmt: skip
-    call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, body=RollbackCall("back"))
-    told = asyncio.run(Jobs(services).rollback(call))
+    call: Any = SimpleNamespace(path={"namespace": "default", "name": "web"}, body=RollbackRequest("back"))
+    told = asyncio.run(JobHandlers(services).rollback(call))
     assert (told.version, told.outcome) == (3, "replaced")
     assert [stop.allocation for stop in world.state.desired_for("a1")[1]] == [canary]
-    assert asyncio.run(Jobs(services).rollback(call)).version == 3, "asked again it is the same rollback"
+    assert asyncio.run(JobHandlers(services).rollback(call)).version == 3, "asked again it is the same rollback"
 
 
 def test_a_job_that_is_being_stopped_has_no_next_run() -> None:
     world = World("a1")
-    world.submit(job(kind="batch", cron=Timetable("* * * * *", "UTC")))
+    world.submit(job(kind="batch", cron=CronSchedule("* * * * *", "UTC")))
     world.apply(StartRuns((Run("default/web", 1, world.now_ms + 60_000),), 60_000))
     world.schedule()
     world.runs("default/web.0")

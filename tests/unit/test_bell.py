@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from cluster.bell import Bell
+from cluster.bell import Wakeup
 from tests.support.virtual_loop import run_virtually
 
 
 def test_set_wakes_the_waiter_immediately():
     async def main() -> tuple[bool, float]:
-        bell, loop = Bell(), asyncio.get_running_loop()
-        loop.call_later(0.5, bell.ring)
+        bell, loop = Wakeup(), asyncio.get_running_loop()
+        loop.call_later(0.5, bell.set)
         return await bell.wait(10), loop.time()
 
     rung, at_s = run_virtually(main())
@@ -23,7 +23,7 @@ def test_set_wakes_the_waiter_immediately():
 
 def test_wait_times_out_without_set():
     async def main() -> tuple[bool, float]:
-        return await Bell().wait(3), asyncio.get_running_loop().time()
+        return await Wakeup().wait(3), asyncio.get_running_loop().time()
 
     rung, at_s = run_virtually(main())
     assert not rung
@@ -32,9 +32,9 @@ def test_wait_times_out_without_set():
 
 def test_set_without_a_waiter_ends_only_the_next_wait():
     async def main() -> list[bool]:
-        bell = Bell()
-        bell.ring()
-        bell.ring()
+        bell = Wakeup()
+        bell.set()
+        bell.set()
         return [await bell.wait(1), await bell.wait(1)]
 
     assert run_virtually(main()) == [True, False]
@@ -42,13 +42,13 @@ def test_set_without_a_waiter_ends_only_the_next_wait():
 
 def test_cancelled_wait_leaves_the_wakeup_usable():
     async def main() -> bool:
-        bell = Bell()
+        bell = Wakeup()
         waiting = asyncio.ensure_future(bell.wait(10))
         await asyncio.sleep(0)
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
-        bell.ring()
+        bell.set()
         return await bell.wait(1)
 
     assert run_virtually(main())
@@ -56,8 +56,8 @@ def test_cancelled_wait_leaves_the_wakeup_usable():
 
 def test_wait_without_timeout_lasts_until_set():
     async def main() -> tuple[bool, float]:
-        bell, loop = Bell(), asyncio.get_running_loop()
-        loop.call_later(86_400, bell.ring)
+        bell, loop = Wakeup(), asyncio.get_running_loop()
+        loop.call_later(86_400, bell.set)
         return await bell.wait(), loop.time()
 
     rung, at_s = run_virtually(main())

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from scheduler.engine.drafts import Draft, Drafter
+from scheduler.engine.drafts import ProposedPlan, Planner
 from skerry.bench_openb import POLICIES, arrivals, replay
 from skerry.cli.bench import main
 from skerry.openb_lists import read_lists
@@ -100,7 +100,7 @@ def test_models_restrict_where_a_task_may_go(tmp_path: Path) -> None:
 
 
 def test_only_the_production_planner_places_tasks(files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Drafter, "draft", lambda *_: Draft((), (), more=False))
+    monkeypatch.setattr(Planner, "plan", lambda *_: ProposedPlan((), (), more=False))
     assert replay(read_lists(*files), "binpack", 0)["gpu_allocation_percent"] == 0
 
 

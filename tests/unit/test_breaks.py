@@ -6,13 +6,13 @@ from collections.abc import Iterator
 import pytest
 from click.testing import CliRunner
 
-from chaos.breaks import BREAKS, break_process, find_breaks, in_force, place_of
+from chaos.breaks import MUTATIONS, mutate_process, find_mutations, apply_mutations, resolve_target
 from chaos.errors import BreakUnknown
 from chaos.trace.checkers import CHECKERS
 from cluster.trace import PROCESS_META
 from scheduler.model import Limits, Workload
 from scheduler.session import Assignment, Desired, StopOrder
-from skerry.cli.daemons import known_breaks
+from skerry.cli.daemons import mutations_by_role
 from skerry.cli.root import root
 from skerry.errors import UsageError
 
@@ -20,33 +20,33 @@ from skerry.errors import UsageError
 @pytest.fixture
 def unbroken() -> Iterator[None]:
     """Restore the production functions."""
-    originals = {name: _production(name) for name in BREAKS}
+    originals = {name: _production(name) for name in MUTATIONS}
     yield
     for name, function in originals.items():
-        setattr(*place_of(BREAKS[name]), function)
+        setattr(*resolve_target(MUTATIONS[name]), function)
     PROCESS_META.clear()
 
 
 def _production(name: str):
-    return getattr(*place_of(BREAKS[name]))
+    return getattr(*resolve_target(MUTATIONS[name]))
 
 
-@pytest.mark.parametrize("name", sorted(BREAKS))
+@pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_mutation_has_the_signature_of_the_function_it_replaces(name):
-    production, replacement = _production(name), BREAKS[name].replacement
+    production, replacement = _production(name), MUTATIONS[name].replacement
     assert production is not replacement
     assert list(inspect.signature(production).parameters) == list(inspect.signature(replacement).parameters)
 
 
-@pytest.mark.parametrize("name", sorted(BREAKS))
+@pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_every_mutation_names_a_known_checker(name):
-    assert BREAKS[name].checker in CHECKERS
+    assert MUTATIONS[name].checker in CHECKERS
 
 
 @pytest.mark.usefixtures("unbroken")
 def test_active_mutation_is_logged_and_recorded_in_traces(capsys):
-    break_process(["stop-unlisted-allocations"], "agent")
-    assert _production("stop-unlisted-allocations") is BREAKS["stop-unlisted-allocations"].replacement
+    mutate_process(["stop-unlisted-allocations"], "agent")
+    assert _production("stop-unlisted-allocations") is MUTATIONS["stop-unlisted-allocations"].replacement
     assert PROCESS_META == {"breaks": ["stop-unlisted-allocations"]}
     said = "".join(capsys.readouterr())
     assert "DELIBERATELY BROKEN" in said
@@ -55,7 +55,7 @@ def test_active_mutation_is_logged_and_recorded_in_traces(capsys):
 
 def test_no_fencing_moves_the_deadline_far_away_and_production_does_not():
     assert _production("no-fencing")(1_000, 10) == 1_010
-    assert BREAKS["no-fencing"].replacement(1_000, 10) > 1_000_000_000_000
+    assert MUTATIONS["no-fencing"].replacement(1_000, 10) > 1_000_000_000_000
 
 
 def test_stop_unlisted_mutation_stops_unlisted_allocations_and_production_does_not():
@@ -63,48 +63,48 @@ def test_stop_unlisted_mutation_stops_unlisted_allocations_and_production_does_n
     wanted = Desired(0, 9, (Assignment("default/a.0", 1, 1, workload),), (StopOrder("default/b.0", 2, 5),))
     live = (("default/a.0", 1), ("default/c.0", 3))
     assert set(_production("stop-unlisted-allocations")(wanted, live)) == {("default/b.0", 2)}
-    assert set(BREAKS["stop-unlisted-allocations"].replacement(wanted, live)) == {
+    assert set(MUTATIONS["stop-unlisted-allocations"].replacement(wanted, live)) == {
         ("default/b.0", 2),
         ("default/c.0", 3),
     }
 
 
-@pytest.mark.parametrize("name", sorted(BREAKS))
+@pytest.mark.parametrize("name", sorted(MUTATIONS))
 def test_temporary_mutation_is_reverted_on_error(name):
     production = _production(name)
     seen = []
 
     def fails() -> None:
-        with in_force([name]):
+        with apply_mutations([name]):
             seen.append(_production(name))
             raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
         fails()
-    assert seen == [BREAKS[name].replacement]
+    assert seen == [MUTATIONS[name].replacement]
     assert _production(name) is production
 
 
 def test_mutations_cover_every_role_and_have_distinct_lessons():
-    assert {each.role for each in BREAKS.values()} == {"replica", "agent", "sandboxer"}
-    assert len({each.lesson for each in BREAKS.values()}) == len(BREAKS) >= 26
-    assert len({(each.module, each.function) for each in BREAKS.values()}) == len(BREAKS)
+    assert {each.role for each in MUTATIONS.values()} == {"replica", "agent", "sandboxer"}
+    assert len({each.lesson for each in MUTATIONS.values()}) == len(MUTATIONS) >= 26
+    assert len({(each.module, each.function) for each in MUTATIONS.values()}) == len(MUTATIONS)
 
 
 def test_sandboxer_mutation_is_rejected_for_live_processes():
     with pytest.raises(UsageError, match="simulated"):
-        known_breaks(("pid-reuse",))
+        mutations_by_role(("pid-reuse",))
 
 
 def test_unknown_mutation_error_suggests_the_closest_name():
     with pytest.raises(BreakUnknown, match="no mutation 'no-fence'") as refused:
-        find_breaks(["no-fencing", "no-fence"])
+        find_mutations(["no-fencing", "no-fence"])
     assert refused.value.hint == "did you mean no-fencing? `skerry sim breaks` lists them"
 
 
 def test_replica_rejects_agent_mutation():
     with pytest.raises(BreakUnknown):
-        break_process(["no-fencing"], "replica")
+        mutate_process(["no-fencing"], "replica")
     assert not PROCESS_META
 
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 
-from scheduler.changelog import Changelog
+from scheduler.changelog import EventBroker
 
 
-def filled(indexes: range, changes_max: int = 100) -> Changelog:
-    changelog = Changelog(changes_max=changes_max)
+def filled(indexes: range, changes_max: int = 100) -> EventBroker:
+    changelog = EventBroker(changes_max=changes_max)
     for index in indexes:
         changelog.add(index, [("job", {"index": index})])
     return changelog
 
 
-def indexes(changelog: Changelog, index: int, limit: int) -> list[int]:
+def indexes(changelog: EventBroker, index: int, limit: int) -> list[int]:
     """Those of the lines after `index`; what is said of them beside the lines has to be true."""
     last, count, data = changelog.after(index, limit)
     found = [json.loads(line)["index"] for line in data.splitlines()]
@@ -30,7 +30,7 @@ def test_subscriber_resumes_from_its_index() -> None:
 
 
 def test_the_limit_never_splits_an_index() -> None:
-    changelog = Changelog()
+    changelog = EventBroker()
     changelog.add(1, [("place", {"n": i}) for i in range(5)])
     changelog.add(2, [("place", {"n": i}) for i in range(5)])
     assert indexes(changelog, 0, 3) == [1] * 5
@@ -38,12 +38,12 @@ def test_the_limit_never_splits_an_index() -> None:
 
 def test_old_indexes_are_dropped_and_reported() -> None:
     changelog = filled(range(1, 51), changes_max=10)
-    assert changelog.forgotten_index == 40
+    assert changelog.dropped_index == 40
     assert indexes(changelog, 0, 100) == list(range(41, 51))
 
 
 def test_entries_without_changes_move_the_position_only() -> None:
-    changelog = Changelog()
+    changelog = EventBroker()
     changelog.add(3, ())
     assert changelog.last_index == 3
     assert indexes(changelog, 0, 10) == []

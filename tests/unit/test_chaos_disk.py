@@ -7,16 +7,16 @@ from random import Random
 
 import pytest
 
-from chaos.disk import ForgettingDisk, PowerLost
+from chaos.disk import FaultyDisk, PowerLost
 from raft.errors import StoreLocked
 from raft.protocols import Disk
 
 
-def disk(**options: object) -> ForgettingDisk:
-    return ForgettingDisk(Random(7), **options)  # type: ignore[arg-type]
+def disk(**options: object) -> FaultyDisk:
+    return FaultyDisk(Random(7), **options)  # type: ignore[arg-type]
 
 
-def durable_file(on: ForgettingDisk, name: str, data: bytes) -> None:
+def durable_file(on: FaultyDisk, name: str, data: bytes) -> None:
     file = on.open(name, create=True)
     file.write_at(0, data)
     file.sync()
@@ -107,7 +107,7 @@ def test_lying_disk_loses_synced_data() -> None:
 
 def test_torn_crash_keeps_a_reproducible_subset_of_writes() -> None:
     def after_crash(seed: int) -> bytes:
-        on = ForgettingDisk(Random(seed), torn=True)
+        on = FaultyDisk(Random(seed), torn=True)
         durable_file(on, "a", b"")
         file = on.open("a")
         for i in range(4):

@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from chaos.errors import ScenarioInvalid, SelectorUnresolved
-from chaos.links import Matrix
-from chaos.scenario.library import load_scenario, scenarios
-from chaos.scenario.model import leases, parse_scenario
+from chaos.links import LinkMatrix
+from chaos.scenario.library import load_scenario, builtin_scenarios
+from chaos.scenario.model import fault_schedule, parse_scenario
 from chaos.scenario.selectors import Roles, resolve, resolve_groups
 
 GOOD = """
@@ -43,11 +43,11 @@ ROLES = Roles("n2", ("n1", "n2", "n3", "n4", "n5"), ("a1", "a2"))
 
 
 def test_the_built_in_scenarios_are_valid_and_found_by_name() -> None:
-    assert [scenario.name for scenario in scenarios()] == [
+    assert [scenario.name for scenario in builtin_scenarios()] == [
         *("bridge", "flapping", "isolated-agent", "isolated-agent-killed", "isolated-agent-paused"),
         *("isolated-replica", "leader-killed", "minority-leader", "one-way-in", "one-way-out"),
     ]
-    assert all(scenario.lesson for scenario in scenarios())
+    assert all(scenario.lesson for scenario in builtin_scenarios())
     assert load_scenario("minority-leader").expect.budget["acked_lost"] == 0
     with pytest.raises(ScenarioInvalid, match="there is no scenario"):
         load_scenario("majority-follower")
@@ -62,14 +62,14 @@ def test_a_scenario_is_read_from_a_file(tmp_path: Path) -> None:
 
 
 def test_every_fault_has_an_end_time() -> None:
-    found = leases(parse_scenario(GOOD, "mine.toml"))
+    found = fault_schedule(parse_scenario(GOOD, "mine.toml"))
     assert [(lease.id, lease.start_s, lease.end_s) for lease in found] == [("p", 1.0, 4.0), ("f2", 1.5, 3.5)]
 
 
 @pytest.mark.parametrize("healed", ["*", "f2"])
 def test_heal_step_ends_a_fault_before_its_duration(healed: str) -> None:
     text = GOOD.replace('id = "p"', 'for = "1s"').replace('for = "2s"', 'for = "5s"').replace('"*"', f'"{healed}"')
-    assert [lease.end_s for lease in leases(parse_scenario(text, "mine.toml"))] == [2.0, 4.0]
+    assert [lease.end_s for lease in fault_schedule(parse_scenario(text, "mine.toml"))] == [2.0, 4.0]
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,9 @@ def test_selector_for_an_unfilled_role_is_rejected() -> None:
 
 
 def test_the_matrix_knows_directed_links_and_links_that_only_one_side_dials() -> None:
-    matrix = Matrix([("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n2", "n3"), ("n3", "n2"), ("a1", "n1")])
+    matrix = LinkMatrix(
+        [("n1", "n2"), ("n2", "n1"), ("n1", "n3"), ("n3", "n1"), ("n2", "n3"), ("n3", "n2"), ("a1", "n1")]
+    )
     assert matrix.directed(["n1"], ["n2"]) == [("n1", "n2")]
     assert matrix.directed(["n1"], ["a1"]) == [("a1", "n1")]
     assert matrix.between([["n1"], ["n2", "n3", "a1"]]) == [

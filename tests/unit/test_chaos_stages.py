@@ -75,11 +75,11 @@ def test_latency_delays_each_piece_from_its_own_arrival() -> None:
     bench.now = 0.05
     bench.stage.push(b"2")
     bench.stage.end()
-    assert bench.stage.held == 2
+    assert bench.stage.buffered_bytes == 2
     bench.turn(1)
     assert bench.out == [(0.1, b"1"), (0.15, b"2")]
     assert bench.events == [(0.15, "end")]
-    assert bench.stage.held == 0
+    assert bench.stage.buffered_bytes == 0
 
 
 def test_jitter_never_reorders() -> None:
@@ -177,18 +177,18 @@ def test_hold_releases_data_and_eof_in_order() -> None:
 def test_dropped_or_closed_stage_discards_its_buffer_and_timers(type: str) -> None:
     bench = Bench(type, **({"average_size": 1, "delay": 1000} if type == "slicer" else {}))
     bench.stage.push(b"12345")
-    held = bench.stage.held
+    held = bench.stage.buffered_bytes
     assert bench.stage.drop() == held
     bench.stage.close()
     bench.turn(1000)
     assert len(bench.bytes_out()) == 5 - held
-    assert bench.stage.held == 0
+    assert bench.stage.buffered_bytes == 0
 
 
 def test_the_same_seed_makes_the_same_jitter() -> None:
     def times(seed: int) -> list[float]:
         bench = Bench("latency", latency=50, jitter=50)
-        bench.stage.dice = Random(seed)
+        bench.stage.rng = Random(seed)
         for number in range(20):
             bench.stage.push(bytes([number]))
         bench.turn(1)

@@ -50,22 +50,22 @@ class Told(World):
 
 def lived(seed: int) -> Told:
     """Jobs come, run, end, are repeated, and are forgotten."""
-    dice, world = Random(seed), Told("a1", "a2", cpu=2000)
+    rng, world = Random(seed), Told("a1", "a2", cpu=2000)
     for turn in range(40):
-        name = f"j{dice.randrange(6)}"
-        if dice.random() < 0.4:
-            world.submit(job(name, kind="batch", replicas=dice.randint(1, 3)), request=f"{name}.{dice.randrange(4)}")
+        name = f"j{rng.randrange(6)}"
+        if rng.random() < 0.4:
+            world.submit(job(name, kind="batch", replicas=rng.randint(1, 3)), request=f"{name}.{rng.randrange(4)}")
         world.schedule()
         for item in [each for each in world.state.jobs() if each["counts"].get("placed") or turn % 3 == 0]:
             for ordinal in range(3):
                 shown = world.state.allocation(f"{item['job']}.{ordinal}")
-                if shown is not None and shown["state"] in ("placed", "running") and dice.random() < 0.6:
+                if shown is not None and shown["state"] in ("placed", "running") and rng.random() < 0.6:
                     world.runs(f"{item['job']}.{ordinal}")
                     world.report(f"{item['job']}.{ordinal}", "running", sequence=1)  # an old one, ignored
-                    world.ends(f"{item['job']}.{ordinal}", dice.choice((OK, OK, BAD)))
+                    world.ends(f"{item['job']}.{ordinal}", rng.choice((OK, OK, BAD)))
         world.now_ms += 40_000
         if turn % 7 == 3:
-            world.overcommit(cpu=dice.choice((100, 150, 400)))
+            world.overcommit(cpu=rng.choice((100, 150, 400)))
         if turn % 5 == 4:
             world.apply(commands.Collect(world.now_ms, 0, 100, world.now_ms))
     return world

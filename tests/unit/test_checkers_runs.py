@@ -6,11 +6,11 @@ import pytest
 
 from chaos.scenario.measures import metrics, sometimes
 from chaos.trace.checkers.base import RuleChecker
-from chaos.trace.checkers.elections import TermsRise
+from chaos.trace.checkers.elections import TermMonotonic
 from chaos.trace.checkers.fencing import Fencing
 from chaos.trace.checkers.placements import capacity, one_bind_per_attempt
 from chaos.trace.checkers.processes import freed_by_exit
-from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process, surplus_copy_stops
+from chaos.trace.checkers.runs import no_unrequested_stop, at_most_one_process, surplus_copy_stops
 from chaos.trace.events import Event, Trace
 from chaos.trace.runs import attempts, gap_ms, overlap_ms, successions
 from chaos.trace.story import leases
@@ -125,7 +125,7 @@ def test_adoption_continues_the_same_attempt():
 
 
 def _stopped(run: Run) -> bool | None:
-    return absence_never_stops(run.stop(100, "a1", 5).end(110, "a1", 5).trace).ok
+    return no_unrequested_stop(run.stop(100, "a1", 5).end(110, "a1", 5).trace).ok
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_fencing_requires_an_expired_and_unrenewed_lease():
         run = Run().start(10, "a1", 5)
         for ms, do in leases:
             run.at(ms, "a1", "lease", do=do, node="a1")
-        return absence_never_stops(run.stop(100, "a1", 5, "fenced").trace).ok
+        return no_unrequested_stop(run.stop(100, "a1", 5, "fenced").trace).ok
 
     assert fenced((50, "expire")) is True
     assert fenced() is False
@@ -245,7 +245,11 @@ def test_summary_reports_fencing_node_loss_and_replacement():
     run.at(1510, "n1", "node", do="lost", index=8, node="a1", state="lost").start(1600, "a2", 9)
     run.at(1700, "n1", "node", do="removed", index=9, node="a1", state="lost")
     trace = run.trace
-    texts = [each.sentence.text for tell in (leases.expiries, leases.losses, leases.takeovers) for each in tell(trace)]
+    texts = [
+        each.sentence.text
+        for tell in (leases.lease_expiries, leases.node_losses, leases.replacements)
+        for each in tell(trace)
+    ]
     assert texts == [
         "The lease of a1 expired: it fenced 1 workload to prevent a double run.",
         "Node a1 was declared lost at index 8 by n1, which had not heard from it for 1500 ms.",
@@ -289,14 +293,14 @@ def stops(n: int, at_ms: int) -> Event:
 
 def test_agent_and_sandboxer_events_within_a_millisecond_are_unordered() -> None:
     ended = Trace([lease(1, 50, "expire", inc="box"), lease(2, 50, "grant", 900), stops(3, 50)])
-    assert absence_never_stops(ended).ok is True
+    assert no_unrequested_stop(ended).ok is True
     later = Trace([lease(1, 50, "expire", inc="box"), lease(1, 51, "grant", 900), stops(2, 52)])
-    assert absence_never_stops(later).ok is False
+    assert no_unrequested_stop(later).ok is False
 
 
 def test_a_confirmation_that_came_too_late_gives_no_lease() -> None:
     late = Trace([lease(1, 50, "expire", inc="box"), lease(1, 51, "grant", -20), stops(2, 52)])
-    assert absence_never_stops(late).ok is True
+    assert no_unrequested_stop(late).ok is True
 
 
 def told(at_ms: int, node: str, inc: str, kind: str, /, **fields: object) -> Event:
@@ -313,7 +317,7 @@ def test_only_a_vote_may_be_traced_after_a_role_in_a_newer_term(first: str, seco
     events = [
         told(at, "n1", "r", kind, term=term) for at, kind, term in ((1, "vote", 3), (2, first, 5), (3, second, 4))
     ]
-    assert RuleChecker(TermsRise)(Trace(events)).ok is ((first, second) == ("role", "vote"))
+    assert RuleChecker(TermMonotonic)(Trace(events)).ok is ((first, second) == ("role", "vote"))
 
 
 def registered(at_ms: int, replica: str, index: int, installation: str) -> Event:

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.errors import ScenarioInvalid, TraceUnreadable
 from chaos.trace.check import CheckResult, check_directory, check_trace
-from chaos.trace.checkers.acknowledged import lost_answers
+from chaos.trace.checkers.acknowledged import lost_writes
 from chaos.trace.events import Event, Trace
 from chaos.trace.explain import explain_directory
 from chaos.trace.reader import read_trace
@@ -298,7 +298,7 @@ def test_incomplete_last_line_marks_the_trace_as_truncated(cut: int, tmp_path: P
     file.write_bytes(file.read_bytes()[:-cut])
     trace = read_trace(tmp_path)
     assert check_trace(trace).violated == ()
-    assert trace.lives["n3", "00000002"].truncated is (cut > 1)
+    assert trace.incarnations["n3", "00000002"].truncated is (cut > 1)
 
 
 def upgraded(made: TraceMaker, node: str) -> None:
@@ -379,7 +379,7 @@ def test_without_the_replicas_files_an_acknowledged_write_is_not_called_lost(lef
         file.unlink()
     trace = read_trace(tmp_path)
     (finding,) = check_trace(trace, ["no-acknowledged-placement-lost"]).invariants
-    assert (finding.ok, lost_answers(trace)) == (ok, [])
+    assert (finding.ok, lost_writes(trace)) == (ok, [])
 
 
 def test_a_write_acknowledged_at_the_very_end_is_undecided_not_lost(tmp_path: Path) -> None:

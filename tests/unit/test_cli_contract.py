@@ -19,8 +19,8 @@ from scheduler.errors import JobFileError
 from skerry import startup
 from skerry.__main__ import main
 from skerry.cli import root
-from skerry.cli.common import exit_words, find_target, print_findings, print_table
-from skerry.cli.job import change_words
+from skerry.cli.common import format_exit, find_target, print_findings, print_table
+from skerry.cli.job import format_change
 from skerry.cli.logs import _print_line, _read
 from skerry.cli.run import read_job_file, submit_and_wait
 from skerry.errors import ApiError, DevError, JobFailed, NotComplete, NotPlaced, Unreachable, UsageError, exit_code
@@ -468,7 +468,7 @@ def test_wait_fails_when_the_job_is_stopped():
     ],
 )
 def test_change_is_formatted_in_job_file_syntax(before: Any, after: Any, words: str):
-    assert change_words({"field": "x", "before": before, "after": after}) == words
+    assert format_change({"field": "x", "before": before, "after": after}) == words
 
 
 def test_assertions_off_is_refused_at_start():
@@ -516,9 +516,9 @@ def test_exit_status_is_formatted_and_never_guessed():
     known = {"status_known": True, "code": 0, "signal": None, "reason": "exited"}
     oom = {"status_known": True, "code": None, "signal": 9, "reason": "oom"}
     lost = {"status_known": False, "code": None, "signal": None, "reason": "lost"}
-    assert [exit_words(e) for e in (known, oom, lost, None)] == ["code 0", "signal 9 (oom)", "unknown (lost)", "-"]
+    assert [format_exit(e) for e in (known, oom, lost, None)] == ["code 0", "signal 9 (oom)", "unknown (lost)", "-"]
     late = {"status_known": True, "code": 0, "signal": None, "reason": "timeout", "detail": "ran too long"}
-    assert exit_words(late) == "timeout: ran too long"
+    assert format_exit(late) == "timeout: ran too long"
 
 
 @pytest.mark.parametrize(

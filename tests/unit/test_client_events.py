@@ -13,7 +13,7 @@ from aiohttp import web
 from skerry import client as module
 from skerry.client import Client
 from skerry.errors import Unreachable
-from skerry.following import Following
+from skerry.following import EventCursor
 from tests.unit.test_client_outcomes import Answer, hangs, refuses, replica
 
 
@@ -24,8 +24,8 @@ def change(index: int, what: str) -> dict[str, Any]:
 ALL = [change(1, "a"), change(3, "b"), change(3, "c"), change(3, "d"), change(4, "e")]
 
 
-def told(following: Following, events: Iterable[dict[str, Any]]) -> str:
-    return "".join(event.get("what", event["k"]) for event in events if following.is_news(event))
+def told(following: EventCursor, events: Iterable[dict[str, Any]]) -> str:
+    return "".join(event.get("what", event["k"]) for event in events if following.accept(event))
 
 
 def after(since: int) -> list[dict[str, Any]]:
@@ -34,22 +34,22 @@ def after(since: int) -> list[dict[str, Any]]:
 
 @pytest.mark.parametrize("seen", range(len(ALL) + 1))
 def test_stream_resumes_at_any_point_on_another_replica(seen: int) -> None:
-    following = Following(0)
-    first = told(following, after(following.since())[:seen])
-    assert first + told(following, after(following.since())) == "abcde"
+    following = EventCursor(0)
+    first = told(following, after(following.resume())[:seen])
+    assert first + told(following, after(following.resume())) == "abcde"
 
 
 def test_events_repeated_by_a_lagging_replica_are_skipped() -> None:
-    following = Following(0)
+    following = EventCursor(0)
     told(following, [*ALL, {"k": "heartbeat", "index": 4}])
-    assert following.since() == 4
+    assert following.resume() == 4
     assert told(following, [{"k": "gap", "index": 1}, *ALL[1:], change(5, "f")]) == "f"
 
 
 def test_gap_is_delivered_but_end_of_stream_is_not() -> None:
-    following = Following(9)
+    following = EventCursor(9)
     assert told(following, [{"k": "gap", "index": 2}, change(3, "b"), {"k": "end", "index": 3}]) == "gapb"
-    assert following.since() == 3
+    assert following.resume() == 3
 
 
 def tells(events: list[dict[str, Any]]) -> Answer:

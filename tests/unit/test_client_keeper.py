@@ -10,13 +10,13 @@ import pytest
 
 from raft.errors import NotLeader
 from scheduler import commands
-from scheduler.client_keeper import ClientKeeper
-from scheduler.leases import MS_NS, Rules
-from scheduler.renewals import Grant, Renewal, RenewCall
+from scheduler.client_keeper import ClientLeaseManager
+from scheduler.leases import MS_NS, LeaseTiming
+from scheduler.renewals import Grant, Renewal, RenewRequest
 from tests.support.scheduler_world import World
 from tests.support.virtual_loop import run_virtually
 
-RULES = Rules(lease_ns=10_000 * MS_NS, reconnect_ns=15_000 * MS_NS, drift_ppm=1000, delta_ns=500 * MS_NS)
+RULES = LeaseTiming(lease_ns=10_000 * MS_NS, reconnect_ns=15_000 * MS_NS, drift_ppm=1000, fence_margin_ns=500 * MS_NS)
 TTL_MS = 4_000
 HORIZON_S = 4.504
 """ttl · (1 + ρ) + δ."""
@@ -37,7 +37,7 @@ class Leader:
         self.term = 1
         clock = asyncio.get_running_loop().time
         self.ended: list[tuple[float, tuple[str, ...]]] = []
-        self.keeper = ClientKeeper(
+        self.keeper = ClientLeaseManager(
             node="n1", consensus=self, term=lambda: self.term, state=self.world.state, rules=RULES, log=self,
             now_ns=lambda: round(clock() * 1e9), wall_ms=lambda: 0,
         )  # fmt: skip
@@ -58,7 +58,7 @@ class Leader:
         await asyncio.sleep(0.01)
         return self.world.state.index
 
-    async def read_point(self, *, timeout_s: float) -> int:
+    async def linearizable_read(self, *, timeout_s: float) -> int:
         return await self.read_index(timeout_s=timeout_s)
 
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
@@ -70,18 +70,18 @@ class Leader:
         return session
 
     async def renew(self, session: str) -> Grant:
-        return (await self.keeper.renew(RenewCall((Renewal(session, "", 0),), 1000))).grants[0]
+        return (await self.keeper.renew(RenewRequest((Renewal(session, "", 0),), 1000))).grants[0]
 
-    async def reign_for(self, seconds: float) -> None:
+    async def lead_for(self, seconds: float) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self.keeper.reign()
+                await self.keeper.run()
 
 
 def test_session_expires_only_after_its_lease_has_definitely_run_out() -> None:
     async def main() -> None:
         leader = Leader()
-        leading = asyncio.ensure_future(leader.reign_for(60))
+        leading = asyncio.ensure_future(leader.lead_for(60))
         await asyncio.sleep(1)
         kept, left = leader.open(), leader.open()
         for _ in range(10):
@@ -100,14 +100,14 @@ def test_new_leader_grants_full_leases_and_deposed_leader_grants_none() -> None:
         leader = Leader()
         session = leader.open()
         await asyncio.sleep(100)
-        leading = asyncio.ensure_future(leader.reign_for(3))
+        leading = asyncio.ensure_future(leader.lead_for(3))
         await asyncio.sleep(0)
         leader.term = 2
         with pytest.raises(NotLeader):
             await leader.renew(session)
         await leading
         assert leader.ended == []
-        await leader.reign_for(10)
+        await leader.lead_for(10)
         ((at, ended),) = leader.ended
         assert ended == (session,)
         assert at == pytest.approx(103 + HORIZON_S, abs=0.02)

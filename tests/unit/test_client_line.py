@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from skerry.client import CALLS_AT_ONCE, Client
+from skerry.client import CONCURRENT_CALLS_MAX, Client
 from tests.support.virtual_loop import run_virtually
 
 SERVED_S = 0.01
@@ -20,7 +20,7 @@ class SlowCluster(Client):
         self.asked: list[str] = []
         self._free_s = 0.0
 
-    async def _once(self, method: str, address: str, path: str, *_: Any, **__: Any) -> dict[str, Any]:
+    async def _attempt(self, method: str, address: str, path: str, *_: Any, **__: Any) -> dict[str, Any]:
         self.asked.append(path)
         now_s = asyncio.get_running_loop().time()
         self._free_s = max(self._free_s, now_s) + SERVED_S
@@ -41,11 +41,11 @@ def test_queued_requests_neither_time_out_nor_repeat() -> None:
 def test_lock_renewal_skips_the_queue_and_node_writes_do_not_deadlock() -> None:
     async def busy() -> list[str]:
         async with SlowCluster() as client:
-            changes = [asyncio.create_task(client.cordon("a1")) for _ in range(2 * CALLS_AT_ONCE)]
+            changes = [asyncio.create_task(client.cordon("a1")) for _ in range(2 * CONCURRENT_CALLS_MAX)]
             await asyncio.sleep(SERVED_S)
             await client._call("POST", "/v1/sessions/s/renew", {}, timeout_s=3.0)
             assert not all(change.done() for change in changes)
             await asyncio.gather(*changes)
         return client.asked
 
-    assert run_virtually(busy()).index("/v1/sessions/s/renew") <= CALLS_AT_ONCE + 1
+    assert run_virtually(busy()).index("/v1/sessions/s/renew") <= CONCURRENT_CALLS_MAX + 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from skerry.numbered import REQUESTS_MAX, Numbered
+from skerry.numbered import REQUESTS_MAX, WriteSession
 
 LASTS_S = 20.0
 
@@ -28,14 +28,14 @@ class Cluster:
         self.closed.append(path)
         return {}
 
-    def numbered(self) -> Numbered:
-        return Numbered(self.call, client="me", lasts_s=LASTS_S, now_ns=lambda: int(self.now_s * 1e9))
+    def numbered(self) -> WriteSession:
+        return WriteSession(self.call, client="me", retry_window_s=LASTS_S, now_ns=lambda: int(self.now_s * 1e9))
 
 
 async def test_requests_share_a_session_and_have_unique_keys() -> None:
     cluster = Cluster()
     numbered = cluster.numbered()
-    names = await asyncio.gather(*(numbered.name() for _ in range(REQUESTS_MAX + 1)))
+    names = await asyncio.gather(*(numbered.next_key() for _ in range(REQUESTS_MAX + 1)))
     assert len({tuple(name.items()) for name in names}) == len(names)
     assert [name["session"] for name in names] == ["s1"] * REQUESTS_MAX + ["s2"], "none of its answers is forgotten"
 
@@ -43,12 +43,12 @@ async def test_requests_share_a_session_and_have_unique_keys() -> None:
 async def test_a_session_outlasts_every_request_in_it() -> None:
     cluster = Cluster()
     numbered = cluster.numbered()
-    await numbered.name()
+    await numbered.next_key()
     cluster.now_s = LASTS_S - 0.1
-    assert (await numbered.name())["session"] == "s1"
+    assert (await numbered.next_key())["session"] == "s1"
     assert cluster.opened[0]["ttl_ms"] >= (cluster.now_s + LASTS_S) * 1000
     cluster.now_s = LASTS_S
-    assert (await numbered.name())["session"] == "s2"
+    assert (await numbered.next_key())["session"] == "s2"
 
 
 async def test_expired_session_is_replaced_and_the_last_one_closed() -> None:
@@ -56,10 +56,10 @@ async def test_expired_session_is_replaced_and_the_last_one_closed() -> None:
     numbered = cluster.numbered()
     await numbered.close()
     assert cluster.closed == [], "nobody asked for one"
-    first = await numbered.name()
-    numbered.over(first)
-    assert (await numbered.name())["session"] == "s2"
-    numbered.over(first)
-    assert (await numbered.name())["session"] == "s2", "that was said of another"
+    first = await numbered.next_key()
+    numbered.discard(first)
+    assert (await numbered.next_key())["session"] == "s2"
+    numbered.discard(first)
+    assert (await numbered.next_key())["session"] == "s2", "that was said of another"
     await numbered.close()
     assert cluster.closed == ["/v1/sessions/s2/close"]

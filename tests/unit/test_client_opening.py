@@ -10,7 +10,7 @@ import pytest
 from aiohttp import web
 
 from raft.errors import OutcomeUnknown
-from skerry.client import CALLS_AT_ONCE, Client
+from skerry.client import CONCURRENT_CALLS_MAX, Client
 from skerry.errors import ClientMisused
 from tests.unit.test_client_outcomes import JOB, accepts, hangs, replica
 
@@ -62,7 +62,7 @@ def test_a_client_serves_one_event_loop_at_a_time() -> None:
 
     async def more_than_have_a_turn() -> None:
         async with client:
-            await asyncio.gather(*(client.status() for _ in range(CALLS_AT_ONCE + 1)), return_exceptions=True)
+            await asyncio.gather(*(client.status() for _ in range(CONCURRENT_CALLS_MAX + 1)), return_exceptions=True)
 
     async def elsewhere() -> None:
         with pytest.raises(ClientMisused, match="another event loop"):

@@ -10,14 +10,14 @@ import structlog
 
 from cluster import outbox as outbox_module
 from cluster.clock import SystemClock
-from cluster.dice import SeededDice, SystemDice
+from cluster.dice import SeededRng, SystemRng
 from cluster.errors import ConfigError, Forbidden, PeerNotReached, Unauthorized
-from cluster.framing import Answer, Ping, Request
+from cluster.framing import Response, Ping, Request
 from cluster.log import configure
 from cluster.metrics import Metrics
 from cluster.outbox import Outbox
 from cluster.problems import problem_of
-from cluster.security import Authority, Scope, bearer, new_token, tokens_equal
+from cluster.security import Authorizer, Scope, bearer, new_token, tokens_equal
 from cluster.sockets import join_address, split_address
 from cluster.trace_writer import file_tracer
 from cluster.wire_trace import WireTrace
@@ -25,21 +25,21 @@ from raft.messages import Append, AppendReply, Entry
 
 
 def test_seeded_rng_repeats_and_its_forks_are_independent():
-    one, two = SeededDice(7), SeededDice(7)
+    one, two = SeededRng(7), SeededRng(7)
     assert [one.below(100) for _ in range(20)] == [two.below(100) for _ in range(20)]
     fork = one.fork("disk")
     expected = [two.fork("disk").below(1000) for _ in range(1)]
     assert [fork.below(1000)] == expected
     assert one.below(1 << 60) == two.below(1 << 60)
-    assert SeededDice(8).token(16) != SeededDice(7).token(16)
+    assert SeededRng(8).token(16) != SeededRng(7).token(16)
 
 
 def test_rng_rejects_an_empty_range():
-    for dice in (SystemDice(), SeededDice(1)):
-        assert dice.below(1) == 0
+    for rng in (SystemRng(), SeededRng(1)):
+        assert rng.below(1) == 0
         with pytest.raises(ValueError, match=r"\w"):
-            dice.below(0)
-        assert len(dice.token(9)) == 9
+            rng.below(0)
+        assert len(rng.token(9)) == 9
 
 
 def test_the_clock_goes_forward():
@@ -50,7 +50,7 @@ def test_the_clock_goes_forward():
 
 
 def test_tokens_are_compared_in_full_and_empty_never_matches():
-    token = new_token(SystemDice())
+    token = new_token(SystemRng())
     assert tokens_equal(token, token)
     assert not tokens_equal(token[:-1], token)
     assert not tokens_equal("", "")
@@ -73,7 +73,7 @@ def test_bearer_tokens_are_found_in_their_header(header, token):
 
 
 def test_scopes_include_the_smaller_ones():
-    authority = Authority({"reader-token": Scope.READ, "operator-token": Scope.OPERATE})
+    authority = Authorizer({"reader-token": Scope.READ, "operator-token": Scope.OPERATE})
     assert authority.check("Bearer operator-token", Scope.SUBMIT) is Scope.OPERATE
     assert authority.check("", Scope.PUBLIC) is Scope.PUBLIC
     with pytest.raises(Forbidden):
@@ -97,7 +97,7 @@ def test_outbox_enforces_count_and_byte_limits(monkeypatch):
     assert box.next_consensus() is not None
     assert box.put_consensus(append(400))
     monkeypatch.setattr(outbox_module, "CALLS_BYTES_MAX", 1000)
-    assert [box.put_call(Answer(0, 1, b"x" * 600)) for _ in range(2)] == [True, False]
+    assert [box.put_call(Response(0, 1, b"x" * 600)) for _ in range(2)] == [True, False]
 
 
 def test_unsent_request_can_be_cancelled():
@@ -117,7 +117,7 @@ def test_disconnect_clears_raft_messages_and_keeps_rpcs():
     box.control.append(Ping(1, 1))
     box.put_consensus(append())
     box.put_call(Request(1, "m", 10, b""))
-    assert box.clear_link_bound() == [append()]
+    assert box.clear_on_disconnect() == [append()]
     assert not box.control
     assert not box.consensus
     assert box.calls

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from cluster import framing
 from cluster.framing import (
-    Answer,
+    Response,
     Consensus,
     Failure,
     Hello,
@@ -26,16 +26,16 @@ from cluster.framing import (
     encode_frame,
     encode_hello,
     encode_item,
-    judge,
+    check_hello,
 )
 from raft.errors import ProtocolViolation
 from raft.messages import (
     Append,
     AppendReply,
     Entry,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     VoteReply,
     VoteRequest,
 )
@@ -47,16 +47,16 @@ MESSAGES = [
     AppendReply(3, True, 9, 0, 0, 9),
     VoteRequest(4, 9, 3, True, False),
     VoteReply(4, True, True),
-    FoundingQuestion(STORE),
-    FoundingAnswer(STORE, True, STORE),
-    Founding(Entry(1, 1, 2, b"conf")),
+    BootstrapRequest(STORE),
+    BootstrapResponse(STORE, True, STORE),
+    BootstrapEntry(Entry(1, 1, 2, b"conf")),
 ]
 ITEMS = [
     *(Consensus(number, message) for number, message in enumerate(MESSAGES)),
     Ping(1, 2),
     Pong(1, 2),
     Request(5, "propose", 1000, b"body"),
-    Answer(6, 5, b"result"),
+    Response(6, 5, b"result"),
     Failure(7, 5, "not-leader", "no", "ask n2", True, "not-done", b"{}"),
 ]
 
@@ -173,6 +173,6 @@ def test_hello_round_trips_and_a_malformed_one_is_a_violation():
     ],
 )
 def test_hello_validation(hello, me, live, code):
-    refusal = judge(hello, me, PEERS, live)
+    refusal = check_hello(hello, me, PEERS, live)
     assert (refusal.code if refusal else None) == code
     assert refusal is None or (refusal.message and refusal.hint)

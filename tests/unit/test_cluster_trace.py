@@ -13,7 +13,7 @@ from agents.sandboxer.trace import Tracer as SandboxerTracer
 from chaos.trace.checkers.completeness import trace_complete
 from chaos.trace.reader import read_trace
 from cluster import trace_writer
-from cluster.dice import SeededDice
+from cluster.dice import SeededRng
 from cluster.trace import new_incarnation
 from cluster.trace_writer import FILES_MAX, file_tracer
 
@@ -236,5 +236,5 @@ def test_an_event_costs_the_caller_at_most_five_microseconds(tmp_path, clock):
 
 
 def test_incarnation_is_eight_random_hex_digits():
-    assert new_incarnation(SeededDice(1)) == new_incarnation(SeededDice(1))
-    assert len(new_incarnation(SeededDice(2))) == 8
+    assert new_incarnation(SeededRng(1)) == new_incarnation(SeededRng(1))
+    assert len(new_incarnation(SeededRng(2))) == 8

@@ -8,7 +8,7 @@ from typing import Any
 from raft.calls import Outcome
 from raft.errors import Overloaded
 from scheduler import commands
-from scheduler.collector import Collector
+from scheduler.collector import GcController
 from tests.support.scheduler_world import World, job
 
 
@@ -30,25 +30,25 @@ class Direct:
 
     def __init__(self, world: World, refusals: int = 0) -> None:
         self.world = world
-        self.refusals = refusals
+        self.rejections = refusals
         self.proposed = 0
-        self.emptied = asyncio.Event()
+        self.cgroup_to_empty = asyncio.Event()
 
     async def propose(self, data: bytes, *, timeout_s: float) -> Outcome:
         self.proposed += 1
-        if self.refusals:
-            self.refusals -= 1
+        if self.rejections:
+            self.rejections -= 1
             raise Overloaded("busy")
         done = Outcome(self.world.state.index + 1, 1, self.world.apply(commands.decode(data)))
-        if not self.world.state.books.jobs:
-            self.emptied.set()
+        if not self.world.state.store.jobs:
+            self.cgroup_to_empty.set()
         return done
 
 
-async def run_until_empty(collector: Collector, direct: Direct) -> None:
+async def run_until_empty(collector: GcController, direct: Direct) -> None:
     task = asyncio.ensure_future(collector.run())
     async with asyncio.timeout(5):
-        await direct.emptied.wait()
+        await direct.cgroup_to_empty.wait()
     task.cancel()
 
 
@@ -66,7 +66,7 @@ async def test_collects_until_nothing_is_due() -> None:
     world, log = finished(5), Log()
     world.now_ms += 4_000_000
     direct = Direct(world)
-    collector = Collector(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=log, look_s=3600)  # type: ignore[arg-type]
+    collector = GcController(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=log, poll_s=3600)  # type: ignore[arg-type]
     await run_until_empty(collector, direct)
     for _ in range(10):
         await asyncio.sleep(0)
@@ -76,18 +76,18 @@ async def test_collects_until_nothing_is_due() -> None:
 async def test_recent_records_are_kept() -> None:
     world = finished(2)
     direct = Direct(world)
-    collector = Collector(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=Log(), look_s=0.001)  # type: ignore[arg-type]
+    collector = GcController(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=Log(), poll_s=0.001)  # type: ignore[arg-type]
     task = asyncio.ensure_future(collector.run())
     for _ in range(20):
         await asyncio.sleep(0.001)
     task.cancel()
-    assert (direct.proposed, len(world.state.books.jobs)) == (0, 2)
+    assert (direct.proposed, len(world.state.store.jobs)) == (0, 2)
 
 
 async def test_rejected_proposal_is_retried_in_the_next_pass() -> None:
     world, log = finished(1), Log()
     world.now_ms += 4_000_000
     direct = Direct(world, refusals=2)
-    collector = Collector(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=log, look_s=0.001)  # type: ignore[arg-type]
+    collector = GcController(consensus=direct, state=world.state, wall_ms=lambda: world.now_ms, log=log, poll_s=0.001)  # type: ignore[arg-type]
     await run_until_empty(collector, direct)
     assert (direct.proposed, log.said[:2]) == (3, ["finished jobs were not collected"] * 2)

@@ -14,13 +14,13 @@ import pytest
 from scheduler import commands as c
 from scheduler.errors import BadCommand
 from scheduler.explain import explain
-from scheduler.model import Capacity, Gpus, Taint, TaintEffect, Timetable, Update
+from scheduler.model import Capacity, Gpus, Taint, TaintEffect, CronSchedule, UpdatePolicy
 from scheduler.outcomes import decode_result, encode_result
 from scheduler.session import Desired, Frame, decode_frame, encode_frame
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.reporting import STOP_RECORDS_MAX
 from scheduler.timetable import next_ms
-from scheduler.upgrading import Agreement
+from scheduler.upgrading import VersionGate
 from tests.support.scheduler_world import BAD, GIB, World, job
 
 NUMBERS = (-(1 << 63), -1, 0, 1 << 31, 1 << 47, 1 << 53, 1 << 60, (1 << 63) - 1, (1 << 64) - 1)
@@ -60,14 +60,14 @@ def cluster() -> tuple[World, list[c.Command]]:
     world.plan(world.at("default/web.0", "a1"))
     world.runs("default/web.0")
     world.submit(job("urgent", priority=5, gpu_thousandths=1000))
-    world.submit(job("cron", kind="batch", cron=Timetable("* * * * *")))
+    world.submit(job("cron", kind="batch", cron=CronSchedule("* * * * *")))
     now = world.now_ms + 600_000
     session = world.apply(c.OpenSession(5000, "test", now)).session
-    victim = ("default/web.0", world.shown("default/web.0")["epoch"])
+    victim = ("default/web.0", world.formatted("default/web.0")["epoch"])
     preemption = world.at("default/urgent.0", "a1", victims=(victim,))
     taints = (Taint("k", "v", TaintEffect.NO_EXECUTE),)
     capacity = Capacity(4000, GIB, 100, GIB, {"x.io/a": 1})
-    update = job(replicas=2, ports=(80,), update=Update(1, 10, 1, 1000, True))
+    update = job(replicas=2, ports=(80,), update=UpdatePolicy(1, 10, 1, 1000, True))
     return world, [
         c.RegisterNode("a1", "i1", "b1", capacity, "full", "", "", now, {"k": "v"}, gpus=Gpus(1, "t4")),
         c.ReportStatus("a1", "i1", (c.AllocationStatus(*victim, 9, "exited", 7, "cg", BAD),), now),
@@ -88,7 +88,7 @@ def cluster() -> tuple[World, list[c.Command]]:
         c.OpenSession(5000, "", now),
         c.EndSessions((session,), "closed", now),
         c.Once(session, 1, c.AcquireLock("lock", True, now)),
-        c.RollOut((c.Rollout("default/web", 1),), now),
+        c.RollOut((c.RolloutTarget("default/web", 1),), now),
         c.PromoteJob("default", "web", 1, now),
         c.SetNamespace("default", {"cpu": 5000}, ("memory",), 2, now),
         c.SetPool("default", 200, 100, now),
@@ -111,12 +111,12 @@ def apply_and_use(data: bytes) -> None:
     result = state.apply(state.index + 1, 1, data)
     assert decode_result(encode_result(result)).code != "bad-command"
     assert world.schedule().code != "bad-command"
-    for record in state.books.jobs:
-        assert next_ms(Timetable("* * * * *"), max(record.standing.run_ms, record.standing.time_ms))
+    for record in state.store.jobs:
+        assert next_ms(CronSchedule("* * * * *"), max(record.status.run_ms, record.status.time_ms))
         msgspec.json.encode((result.changes, state.job(record.id), explain(state, record.id, world.now_ms)))
     for node in state.nodes():
         decode_frame(encode_frame(Frame("", 0, 0, Desired(1, 1, *state.desired_for(node["id"])))))
-    State().restore(state.index, 1, state.freeze().chunks())
+    FSM().restore(state.index, 1, state.freeze().chunks())
 
 
 def test_every_command_type_is_covered() -> None:
@@ -128,7 +128,7 @@ def test_boundary_values_are_rejected_or_harmless(command: c.Command) -> None:
     admitted = {}
     for variant in variants(msgspec.msgpack.decode(c.encode(command))[1]):
         try:
-            admitted[Agreement("n1", dict).admitted(msgspec.msgpack.encode((1, variant)))] = variant
+            admitted[VersionGate("n1", dict).admit(msgspec.msgpack.encode((1, variant)))] = variant
         except BadCommand:
             continue
     assert admitted

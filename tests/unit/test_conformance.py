@@ -196,7 +196,7 @@ def test_preemption_prefers_fewer_budget_violations_to_lower_priority() -> None:
     budget = preemption.Budget("x", (Requirement("app", "In", ("a",)),), allowed=1)
     assert preemption.over_budget([0, 1, 2], running, [budget]) == [1]
     candidates = [preemption.Candidate(0, (0, 1), 1), preemption.Candidate(1, (2,), 0)]
-    assert preemption.best(candidates, running) == candidates[1]
+    assert preemption.best_candidate(candidates, running) == candidates[1]
 
 
 def test_unknown_keyword_fails_the_case() -> None:
@@ -217,5 +217,5 @@ def test_integers_must_be_plain_decimal() -> None:
 
 def test_empty_node_list_has_no_scores() -> None:
     nothing = np.zeros(0, dtype=np.int64)
-    assert not len(normal.by_range(nothing))
-    assert not len(normal.by_absence(nothing, nothing.astype(bool)))
+    assert not len(normal.normalize(nothing))
+    assert not len(normal.normalize_reversed(nothing, nothing.astype(bool)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agents.container import Plan, plan
+from agents.container import SetupPlan, plan
 
 ID = "/docker/4f1c"
 V1 = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "pids")
@@ -27,7 +27,7 @@ def v2_mount(root: str, flags: str = "ro") -> str:
 def test_in_a_v1_container_the_needed_hierarchies_are_made_writable_and_nothing_is_moved():
     found = plan(v1_mounts(ID), v1_membership(ID))
     needed = ("cpu", "cpuacct", "memory", "freezer", "pids")
-    assert found == Plan(tuple(f"/sys/fs/cgroup/{name}" for name in needed), "", "")
+    assert found == SetupPlan(tuple(f"/sys/fs/cgroup/{name}" for name in needed), "", "")
 
 
 def test_a_v1_container_with_a_cgroup_namespace_of_its_own_is_the_same():
@@ -36,7 +36,7 @@ def test_a_v1_container_with_a_cgroup_namespace_of_its_own_is_the_same():
 
 def test_v1_container_that_sees_all_cgroups_uses_its_own_as_root():
     found = plan(v1_mounts("/", "rw"), v1_membership(ID))
-    assert found == Plan((), "", ID.strip("/"))
+    assert found == SetupPlan((), "", ID.strip("/"))
 
 
 def test_no_root_if_hierarchies_disagree_on_the_container_cgroup():
@@ -45,17 +45,17 @@ def test_no_root_if_hierarchies_disagree_on_the_container_cgroup():
 
 
 def test_v2_container_moves_its_processes_to_a_leaf():
-    assert plan(v2_mount("/"), "0::/\n") == Plan(("/sys/fs/cgroup",), "/sys/fs/cgroup", "")
+    assert plan(v2_mount("/"), "0::/\n") == SetupPlan(("/sys/fs/cgroup",), "/sys/fs/cgroup", "")
 
 
 def test_in_a_v2_container_that_sees_every_cgroup_the_own_one_is_emptied():
     found = plan(v2_mount("/"), f"0::{ID}\n")
-    assert found == Plan(("/sys/fs/cgroup",), f"/sys/fs/cgroup{ID}", ID.strip("/"))
+    assert found == SetupPlan(("/sys/fs/cgroup",), f"/sys/fs/cgroup{ID}", ID.strip("/"))
 
 
 def test_the_empty_v2_of_a_hybrid_machine_is_left_alone():
     unified = "50 40 0:30 / /sys/fs/cgroup/unified rw,nosuid - cgroup2 cgroup rw"
-    assert plan(v1_mounts("/", "rw") + "\n" + unified, v1_membership("/", "/")).emptied == ""
+    assert plan(v1_mounts("/", "rw") + "\n" + unified, v1_membership("/", "/")).cgroup_to_empty == ""
 
 
 def test_a_writable_mount_is_not_remounted():
@@ -71,8 +71,8 @@ def test_proc_masks_are_unmounted_innermost_first():
         "52 46 0:43 / /proc/sys/fs/binfmt_misc rw - binfmt_misc binfmt_misc rw",
         "53 73 0:48 / /sys/firmware ro - tmpfs tmpfs ro",
     ]
-    assert plan("\n".join(covers), "0::/\n").covers == ("/proc/keys", "/proc/sys/fs", "/proc/sys")
+    assert plan("\n".join(covers), "0::/\n").proc_masks == ("/proc/keys", "/proc/sys/fs", "/proc/sys")
 
 
 def test_malformed_mountinfo_lines_are_ignored():
-    assert plan("\nnonsense\n1 2 3 - \n", "") == Plan((), "", "")
+    assert plan("\nnonsense\n1 2 3 - \n", "") == SetupPlan((), "", "")

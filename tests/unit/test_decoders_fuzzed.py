@@ -24,13 +24,13 @@ import raft
 import scheduler
 from agents.sandboxer import protocol
 from agents.sandboxer.protocol import ProtocolError
-from chaos.disk import ForgettingDisk
+from chaos.disk import FaultyDisk
 from cluster import framing, stream_wire
 from cluster.errors import BadRequest
 from cluster.http import _decode
 from raft.errors import OutcomeUnknown, ProtocolViolation, StoreTooNew
 from raft.messages import (
-    UNREADABLE,
+    DECODE_ERRORS,
     Base,
     Configuration,
     Entry,
@@ -43,8 +43,8 @@ from raft.store.frames import decode_body, decode_header, encode_body, encode_fr
 from raft.store.snapshots import SnapshotDamaged, read_file, write_file
 from scheduler import commands, outcomes
 from scheduler.errors import CommandTooNew, SnapshotTooNew
-from scheduler.proposals import BadCall, decoded
-from scheduler.state.state import State
+from scheduler.proposals import BadRpc, decode_rpc
+from scheduler.state.state import FSM
 from tests.support.fuzz import example, spoiled
 from tests.support.raft_table import Table
 from tests.support.scheduler_world import World, job
@@ -97,7 +97,7 @@ DECODERS = dict(decoders())
 def test_decoder_accepts_or_rejects_corrupt_input(name: str) -> None:
     decoder = DECODERS[name]
     json = isinstance(decoder, msgspec.json.Decoder)
-    fuzz(lambda random: example(decoder.type, random, json=json), decoder.decode, UNREADABLE)
+    fuzz(lambda random: example(decoder.type, random, json=json), decoder.decode, DECODE_ERRORS)
 
 
 # -- and what stands in front of them --------------------------------------------------------------
@@ -128,23 +128,23 @@ HEADER = SnapshotHeader(Base(5, 2, 9), Base(5, 2, 9), 1, b"c")
 
 
 def snapshot_file(random: Random) -> bytes:
-    file = ForgettingDisk(random).open("one", create=True)
+    file = FaultyDisk(random).open("one", create=True)
     write_file(file, HEADER, [random.randbytes(random.randrange(200)) for _ in range(3)])
     return file.read_at(0, file.size())
 
 
 def take_snapshot_file(data: bytes) -> None:
-    file = ForgettingDisk(Random(0)).open("one", create=True)
+    file = FaultyDisk(Random(0)).open("one", create=True)
     file.write_at(0, data)
     read_file(file, "one")
 
 
 def state_snapshot(_: Random) -> bytes:
-    return b"".join(State().freeze().chunks())
+    return b"".join(FSM().freeze().chunks())
 
 
 def take_state(data: bytes) -> None:
-    state = State()
+    state = FSM()
     state.restore(0, 0, [data])
 
 
@@ -163,13 +163,13 @@ FRONTS: dict[str, tuple[Make, Take, tuple[type[BaseException], ...]]] = {
     "frame of a link": (frame_of_a_link, take_frame, VIOLATION),
     "hello": (hello, lambda data: framing.decode_hello(data.decode("latin-1")), VIOLATION),
     "welcome": (of(framing.Welcome), framing.decode_welcome, VIOLATION),
-    "calls of a stream": (of(list[stream_wire.Asked]), stream_wire.decode_calls, VIOLATION),
-    "answers of a stream": (of(stream_wire.Answers), stream_wire.decode_answers, VIOLATION),
-    "configuration": (of(Configuration), decode_configuration, UNREADABLE),
+    "calls of a stream": (of(list[stream_wire.StreamRequest]), stream_wire.decode_requests, VIOLATION),
+    "answers of a stream": (of(stream_wire.ResponseFrame), stream_wire.decode_responses, VIOLATION),
+    "configuration": (of(Configuration), decode_configuration, DECODE_ERRORS),
     "frame of the log": (frame_of_the_log, take_log, ()),
     "snapshot file": (snapshot_file, take_snapshot_file, (SnapshotDamaged, StoreTooNew)),
     "state": (state_snapshot, take_state, (ValueError, SnapshotTooNew)),
-    "forwarded call": (of(commands.Envelope), lambda data: decoded(commands.decode, data), (BadCall, CommandTooNew)),
+    "forwarded call": (of(commands.Envelope), lambda data: decode_rpc(commands.decode, data), (BadRpc, CommandTooNew)),
     "result": (of(tuple[str, int]), outcomes.decode_result, (OutcomeUnknown,)),
     "body of an API call": (of(dict[str, int], json=True), lambda data: _decode(NUMBERS, data), (BadRequest,)),
     "sandboxer's protocol": (of(dict[str, int], json=True), protocol.decode, (ProtocolError,)),
@@ -186,7 +186,7 @@ def test_undecodable_input_raises_our_own_error(name: str) -> None:
 
 def test_arbitrary_entry_leaves_the_state_usable() -> None:
     """An exception here would end all replicas at once, and again at every start."""
-    state = State()
+    state = FSM()
 
     def apply(data: bytes) -> None:
         state.apply(state.index + 1, 1, data)
@@ -224,4 +224,4 @@ def test_replica_handles_any_message_or_raises_protocol_violation() -> None:
                 with suppress(ProtocolViolation):
                     table.receive(sender, role, message)
 
-    fuzz(of(Message), take, UNREADABLE)
+    fuzz(of(Message), take, DECODE_ERRORS)

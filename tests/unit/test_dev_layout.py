@@ -8,7 +8,7 @@ import pytest
 from cluster import config
 from skerry.dev import layout
 from skerry.dev.detached import start_detached
-from skerry.dev.supervisor import at_work
+from skerry.dev.supervisor import running_ids
 from skerry.errors import DevError
 from skerry.limits import kernel_limits
 
@@ -124,7 +124,9 @@ def test_limits_of_v1_and_v2_are_read_from_the_kernels_files(tmp_path):
 def test_killed_replica_is_not_listed_as_running():
     """Whoever ends the cluster is told who was started by hand and runs on."""
     replicas = [{"id": "n1", "role": "unreachable", "state": "ok"}, {"id": "n2", "role": "candidate", "state": "ok"}]
-    assert at_work({"replicas": replicas, "nodes": [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]}) == [
+    assert running_ids(
+        {"replicas": replicas, "nodes": [{"id": "a1", "session": None}, {"id": "a2", "session": "s"}]}
+    ) == [
         "n2",
         "a2",
     ]

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from scheduler.differences import differences
+from scheduler.differences import diff_jobs
 from scheduler.jobfile import resolve_object
 from scheduler.jobspec import JobSpec
 
@@ -36,7 +36,7 @@ BATCH: dict[str, Any] = {**PLAIN, "kind": "batch", "schedule": "@daily"}
 def test_diff_uses_job_file_names_and_units(
     basis: dict[str, Any], change: dict[str, Any], told: tuple[str, Any, Any]
 ) -> None:
-    found = differences(resolve_object(basis), resolve_object({**basis, **change}))
+    found = diff_jobs(resolve_object(basis), resolve_object({**basis, **change}))
     assert tuple(found[0].values()) == told
 
 
@@ -50,6 +50,6 @@ def test_every_field_has_a_job_file_name() -> None:
         "labels": {"a": "b"}, "on_disconnect": "stop", "network": "none",
         "affinity": {"podAffinity": rules, "nodeAffinity": node},
     }  # fmt: skip
-    found = differences(resolve_object(PLAIN), resolve_object(other))
+    found = diff_jobs(resolve_object(PLAIN), resolve_object(other))
     assert len(found) >= 9
     assert {change["field"].partition(".")[0] for change in found} <= whole

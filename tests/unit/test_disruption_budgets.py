@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import Plan
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import resolve_object
-from scheduler.model import Gpus, Update
-from scheduler.state.rolling import due
+from scheduler.model import Gpus, UpdatePolicy
+from scheduler.state.rolling import rollout_due
 from tests.support.scheduler_world import BAD, STOPPED, World, fits_on, job
 
 
@@ -35,7 +35,7 @@ def act(world: World) -> None:
 
 def act_on_nodes(world: World) -> None:
     """What shall stop ends, what is placed runs."""
-    for node in list(world.state.books.nodes.names):
+    for node in list(world.state.store.nodes.names):
         assigned, stops = world.state.desired_for(node)
         for stop in stops:
             world.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
@@ -46,13 +46,13 @@ def act_on_nodes(world: World) -> None:
 
 def look(world: World) -> None:
     """Take the steps that are due, as the leader does."""
-    command, _ = due(world.state.books, world.now_ms)
+    command, _ = rollout_due(world.state.store, world.now_ms)
     if command is not None:
         world.apply(command)
 
 
 def running(world: World, name: str = "low") -> int:
-    return world.state.books.budgets.standing(world.state.books.jobs.by_id[f"default/{name}"]).available
+    return world.state.store.budgets.status(world.state.store.jobs.by_id[f"default/{name}"]).available
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_two_plans_of_two_replicas_do_not_break_a_budget_together() -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
     for name, node in (("one", "a1"), ("two", "a2")):
         world.submit(job(name, cpu_millicores=500, priority=9, node_selector=(("skerry/node", node),)))
-    plans = [draft(world.state, world.now_ms, takes=lambda name, own=own: name == own).placements for own in
+    plans = [make_plan(world.state, world.now_ms, takes=lambda name, own=own: name == own).placements for own in
              ("default/one", "default/two")]  # fmt: skip
     assert [len(made[0].victims or ()) for made in plans] == [1, 1]
     assert world.plan(*plans[0]).refused == ()
@@ -97,7 +97,7 @@ def test_two_plans_of_two_replicas_do_not_break_a_budget_together() -> None:
 def test_one_plan_preempts_no_more_than_the_budget_allows() -> None:
     world = guarded("a1", "a2", replicas=4, needed=2)
     world.submit(job("high", replicas=4, cpu_millicores=500, priority=9))
-    made = draft(world.state, world.now_ms).placements
+    made = make_plan(world.state, world.now_ms).placements
     assert len(made) == 2
     assert world.plan(*made).refused == ()
 
@@ -109,7 +109,7 @@ def test_preemptible_victims_are_found_behind_closer_protected_nodes() -> None:
     world.submit(job("free", cpu_millicores=1000))
     act(world)
     world.submit(job("high", cpu_millicores=900, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert [name for name, _ in made.victims or ()] == ["default/free.0"]
 
 
@@ -122,7 +122,7 @@ def test_victims_sharing_a_gpu_are_chosen_regardless_of_run_time() -> None:
     world.now_ms += 60_000
     act(world)
     world.submit(job("high", gpu_thousandths=1000, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert len(made.victims or ()) == 2
     assert world.plan(made).refused == ()
 
@@ -131,31 +131,31 @@ def test_a_lost_node_counts_against_the_budget() -> None:
     world = guarded("a1", "a2", replicas=4, needed=2)
     world.lose("a1")
     world.submit(job("high", cpu_millicores=500, priority=9))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
 
 
 def test_blocked_job_proceeds_when_the_budget_allows_more_without_new_capacity() -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
-    first, node = "default/low.0", world.shown("default/low.0")["node"]
+    first, node = "default/low.0", world.formatted("default/low.0")["node"]
     world.ends(first, BAD)
     world.now_ms += 60_000
     world.plan(world.at(first, node))
     other = "a2" if node == "a1" else "a1"
     world.submit(job("high", cpu_millicores=500, priority=9, node_selector=(("skerry/node", other),)))
-    drafter = Drafter(world.state)
-    assert drafter.draft(world.now_ms).placements == ()
+    planner = Planner(world.state)
+    assert planner.plan(world.now_ms).placements == ()
     world.runs(first)
-    (made,) = drafter.draft(world.now_ms).placements
+    (made,) = planner.plan(world.now_ms).placements
     assert len(made.victims or ()) == 1
 
 
 def test_blocked_job_proceeds_when_the_budget_is_lowered() -> None:
     world = guarded("a1", replicas=2, needed=2)
     world.submit(job("high", cpu_millicores=500, priority=9))
-    drafter = Drafter(world.state)
-    assert drafter.draft(world.now_ms).placements == ()
+    planner = Planner(world.state)
+    assert planner.plan(world.now_ms).placements == ()
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=1))
-    assert len(drafter.draft(world.now_ms).placements) == 1
+    assert len(planner.plan(world.now_ms).placements) == 1
 
 
 def test_allocations_not_yet_running_do_not_count_against_the_budget() -> None:
@@ -163,14 +163,14 @@ def test_allocations_not_yet_running_do_not_count_against_the_budget() -> None:
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2))
     world.schedule()
     world.submit(job("high", cpu_millicores=500, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert world.plan(made).refused == ()
 
 
 @pytest.mark.parametrize("drained", [True, False])
 def test_returning_node_reports_its_workloads_before_any_is_preempted(drained: bool) -> None:
     world = guarded("a1", "a2", replicas=4, needed=3)
-    there = [name for name in (f"default/low.{n}" for n in range(4)) if world.shown(name)["node"] == "a1"]
+    there = [name for name in (f"default/low.{n}" for n in range(4)) if world.formatted(name)["node"] == "a1"]
     world.lose("a1")
     world.register("a1", cpu=1000)
     if drained:
@@ -198,9 +198,9 @@ def test_drain_respects_the_budget_and_continues_as_replacements_run() -> None:
 
 def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> None:
     world = guarded("a1", "a2", replicas=1, needed=1)
-    node = world.shown("default/low.0")["node"]
+    node = world.formatted("default/low.0")["node"]
     world.cordon(node, "draining")
-    assert due(world.state.books, world.now_ms)[0] is None
+    assert rollout_due(world.state.store, world.now_ms)[0] is None
     world.submit(job("low", replicas=1, cpu_millicores=500))
     assert world.state_of("default/low.0") == "running", "a new budget restarts nothing"
     look(world)
@@ -209,7 +209,7 @@ def test_a_drain_waits_for_a_budget_that_allows_nothing_until_that_changes() -> 
 
 @pytest.mark.parametrize("changed", [{}, {"env": {"V": "2"}}])
 def test_drain_blocked_by_a_budget_does_not_count_as_a_rollout(changed: dict[str, Any]) -> None:
-    update = Update(unavailable_max=1)
+    update = UpdatePolicy(unavailable_max=1)
     world = guarded("a1", replicas=1, needed=1, update=update)
     world.submit(job("low", replicas=1, cpu_millicores=500, available_min=1, update=update, **changed))
     act(world)
@@ -220,12 +220,12 @@ def test_drain_blocked_by_a_budget_does_not_count_as_a_rollout(changed: dict[str
 
 
 def test_rollout_continues_while_a_drain_is_blocked_by_the_budget() -> None:
-    update = Update(unavailable_max=1)
+    update = UpdatePolicy(unavailable_max=1)
     world = guarded("a1", "a2", "a3", replicas=2, needed=2, update=update)
     world.submit(job("low", replicas=2, cpu_millicores=500, available_min=2, update=update, env={"V": "2"}))
     act(world)
     act(world)
-    world.cordon(world.shown("default/low.0")["node"], "draining")
+    world.cordon(world.formatted("default/low.0")["node"], "draining")
     look(world)
     assert world.state_of("default/low.0") == "running"
     assert world.state_of("default/low.1") == "stopping"
@@ -242,12 +242,12 @@ class Random(World):
             assert now.available >= min(before[name].available, now.needed), name
 
     def standing(self) -> dict[str, Any]:
-        books = self.state.books
-        return {each.id: books.budgets.standing(each) for each in books.jobs}
+        store = self.state.store
+        return {each.id: store.budgets.status(each) for each in store.jobs}
 
     def settled(self) -> None:
         for _ in range(40):
-            plan, (step, _) = draft(self.state, self.now_ms).placements, due(self.state.books, self.now_ms)
+            plan, (step, _) = make_plan(self.state, self.now_ms).placements, rollout_due(self.state.store, self.now_ms)
             if plan:
                 self.keeps(Plan(plan, "n1", "test", self.now_ms))
             if step is not None:
@@ -278,13 +278,13 @@ jobs = st.lists(
 
 def could_go(world: World, name: str, *, whatever_budgets_say: bool = False) -> bool:
     """Whether on some node less important work could make room for the job and keep to all budgets: every way tried."""
-    books = world.state.books
-    for slot, rows in enumerate(books.nodes.rows):
-        priority = books.jobs.by_id[name].spec.priority
-        lower = [row for row in sorted(rows) if books.attempts.priority[row] < priority]
+    store = world.state.store
+    for slot, rows in enumerate(store.nodes.rows):
+        priority = store.jobs.by_id[name].spec.priority
+        lower = [row for row in sorted(rows) if store.attempts.priority[row] < priority]
         ways = [victims for count in range(len(lower) + 1) for victims in combinations(lower, count)]
-        if books.nodes.entries[slot].takes_work and any(
-            fits_on(world.state, name, slot, victims) and (whatever_budgets_say or not books.budgets.broken_by(victims))
+        if store.nodes.entries[slot].is_schedulable and any(
+            fits_on(world.state, name, slot, victims) and (whatever_budgets_say or not store.budgets.violation(victims))
             for victims in ways
         ):
             return True
@@ -294,7 +294,7 @@ def could_go(world: World, name: str, *, whatever_budgets_say: bool = False) -> 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(1, 3), jobs, st.randoms(use_true_random=False))
 def test_budgets_are_never_violated_and_no_placeable_job_stays_pending(
-    nodes: int, wanted: list[tuple[int, int, int, int, tuple[int, ...], int]], dice: Any
+    nodes: int, wanted: list[tuple[int, int, int, int, tuple[int, ...], int]], rng: Any
 ) -> None:
     world = Random()
     for number in range(nodes):
@@ -303,11 +303,11 @@ def test_budgets_are_never_violated_and_no_placeable_job_stays_pending(
         size = {"replicas": replicas, "cpu_millicores": cpu, "ports": ports, "gpu_thousandths": gpu}
         world.submit(job(f"j{number}", priority=priority, available_min=needed, **size))
         world.settled()
-        node = f"n{dice.randrange(nodes)}"
-        world.cordon(node, dice.choice(("draining", "ready")))
+        node = f"n{rng.randrange(nodes)}"
+        world.cordon(node, rng.choice(("draining", "ready")))
         world.settled()
-    for each in list(world.state.books.jobs):
-        if len(each.waiting):
+    for each in list(world.state.store.jobs):
+        if len(each.pending):
             assert not could_go(world, each.id)
             if not each.ports and not each.spec.gpu_thousandths:
                 told = "disruption budgets prevent" in why(world, each.name)

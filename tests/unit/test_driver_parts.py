@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chaos.disk import ForgettingDisk
-from cluster.dice import SeededDice
-from raft.alarm import Alarm
-from raft.apply import SLICE_NS, Applier
-from raft.calls import Calls, Outcome, refusal, unknown
+from chaos.disk import FaultyDisk
+from cluster.dice import SeededRng
+from raft.alarm import DeadlineTimer
+from raft.apply import BATCH_NS, Applier
+from raft.calls import PendingCalls, Outcome, rejection_error, outcome_unknown_error
 from raft.core import CoreConfig
 from raft.counters import BOUNDS_NS, Histogram
 from raft.effects import Apply, Persist, Role, Send
@@ -30,9 +30,9 @@ from raft.messages import (
     VoteReply,
     encode_configuration,
 )
-from raft.outflow import Outflow
+from raft.outflow import WriteQueue
 from raft.store.log_store import LogStore, RecoveredLog
-from raft.turns import INBOX_MAX, Turns
+from raft.turns import INBOX_MAX, RawNode
 from raft.writer import merge
 
 
@@ -44,16 +44,16 @@ class Box:
     """A future without a loop."""
 
     def __init__(self) -> None:
-        self.answer: Any = None
+        self.respond: Any = None
 
     def done(self) -> bool:
-        return self.answer is not None
+        return self.respond is not None
 
     def set_result(self, result: Any, /) -> None:
-        self.answer = result
+        self.respond = result
 
     def set_exception(self, exception: BaseException, /) -> None:
-        self.answer = exception
+        self.respond = exception
 
 
 class Clock:
@@ -84,67 +84,67 @@ def test_a_merged_write_has_the_effect_of_all(shape: list[tuple[int, int, bool]]
 
 
 def test_only_an_applied_entry_decides_a_proposal() -> None:
-    calls, kept, lost = Calls(), Box(), Box()
-    calls.appended(calls.add(kept, 1 << 40, unknown), 3, 10)
-    calls.appended(calls.add(lost, 1 << 40, unknown), 2, 10)
+    calls, kept, lost = PendingCalls(), Box(), Box()
+    calls.appended(calls.add(kept, 1 << 40, outcome_unknown_error), 3, 10)
+    calls.appended(calls.add(lost, 1 << 40, outcome_unknown_error), 2, 10)
     assert not kept.done()
     calls.applied_entry(3, 10, "result")
-    assert kept.answer == Outcome(10, 3, "result")
-    assert isinstance(lost.answer, ProposalDropped)
+    assert kept.respond == Outcome(10, 3, "result")
+    assert isinstance(lost.respond, ProposalDropped)
     assert len(calls) == 0
 
 
 def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
-    calls, inside, behind = Calls(), Box(), Box()
+    calls, inside, behind = PendingCalls(), Box(), Box()
     for box, index in ((inside, 10), (behind, 11)):
-        calls.appended(calls.add(box, 1 << 40, unknown), 3, index)
+        calls.appended(calls.add(box, 1 << 40, outcome_unknown_error), 3, index)
     calls.skipped(10)
-    assert isinstance(inside.answer, OutcomeUnknown)
+    assert isinstance(inside.respond, OutcomeUnknown)
     assert not behind.done()
 
 
 def test_deadlines_are_never_early_and_at_most_two_buckets_late() -> None:
-    calls, box, deadline = Calls(), Box(), 1_000_000_000
-    calls.appended(calls.add(box, deadline, unknown), 1, 1)
+    calls, box, deadline = PendingCalls(), Box(), 1_000_000_000
+    calls.appended(calls.add(box, deadline, outcome_unknown_error), 1, 1)
     calls.expire(deadline - 1)
     assert not box.done()
     due = calls.next_deadline_ns()
     assert due is not None
     assert deadline <= due <= deadline + (2 << 23)
     calls.expire(due)
-    assert isinstance(box.answer, OutcomeUnknown)
+    assert isinstance(box.respond, OutcomeUnknown)
     assert calls.next_deadline_ns() is None
     calls.applied_entry(1, 1, None)  # its fate comes too late and finds nobody
 
 
 def test_call_resolves_when_its_index_is_applied() -> None:
-    calls, boxes = Calls(), [Box() for _ in range(3)]
+    calls, boxes = PendingCalls(), [Box() for _ in range(3)]
     for box, index in zip(boxes, (5, 3, 7), strict=True):
-        calls.wait_applied(calls.add(box, 1 << 40, unknown), index)
+        calls.wait_applied(calls.add(box, 1 << 40, outcome_unknown_error), index)
     calls.applied_upto(5)
-    assert [box.answer for box in boxes] == [5, 3, None]
+    assert [box.respond for box in boxes] == [5, 3, None]
 
 
 def test_cancelled_call_is_not_resolved() -> None:
-    calls, box = Calls(), Box()
-    calls.appended(calls.add(box, 1 << 40, unknown), 1, 1)
-    box.answer = "cancelled"
+    calls, box = PendingCalls(), Box()
+    calls.appended(calls.add(box, 1 << 40, outcome_unknown_error), 1, 1)
+    box.respond = "cancelled"
     calls.applied_entry(1, 1, None)
-    assert box.answer == "cancelled"
+    assert box.respond == "cancelled"
     assert len(calls) == 0
 
 
 def test_expired_calls_are_removed() -> None:
-    calls = Calls()
+    calls = PendingCalls()
     for number in range(1000):
-        calls.wait_applied(calls.add(Box(), number << 23, unknown), 10**9)
+        calls.wait_applied(calls.add(Box(), number << 23, outcome_unknown_error), 10**9)
         calls.expire((number + 2) << 23)
     assert len(calls._by_applied) <= 70
 
 
 @pytest.mark.parametrize("code", ["not-leader", "overloaded", "log-full", "disk-full", "no-quorum"])
 def test_every_refusal_has_its_error_and_a_hint(code: str) -> None:
-    error = refusal(code, "n2")
+    error = rejection_error(code, "n2")
     assert isinstance(error, SkerryError)
     assert error.code == code
     assert error.hint
@@ -171,12 +171,12 @@ def test_apply_batch_size_adapts_to_its_cost(cost_ns: int, low: int, high: int) 
     applier = Applier(machine, clock, 1 << 30)
     for first in range(1, 20_000, 1000):
         applier.add(Apply(entries(first, 1000)))
-    while applier.waiting:
-        applier.slice()
+    while applier.has_work:
+        applier.apply_batch()
     assert machine.seen == list(range(1, 20_001))
     typical = sorted(machine.slices)[len(machine.slices) // 2]
     assert low <= typical <= high
-    assert typical * cost_ns <= 2 * SLICE_NS or typical == 1
+    assert typical * cost_ns <= 2 * BATCH_NS or typical == 1
 
 
 def test_a_histogram_counts_every_duration() -> None:
@@ -219,10 +219,10 @@ class Timers:
 def test_postponed_deadline_does_not_reset_the_timer() -> None:
     clock, rung = Clock(), []
     timers = Timers(clock)
-    alarm = Alarm(clock, timers.call_later, lambda: rung.append(clock.now))
-    alarm.at(100)
+    alarm = DeadlineTimer(clock, timers.call_later, lambda: rung.append(clock.now))
+    alarm.fire_by(100)
     for deadline in (200, 300, 400):
-        alarm.at(deadline)
+        alarm.fire_by(deadline)
     assert timers.started == 1
     timers.advance(100)
     assert rung == [100], "early: whoever set it looks at the deadline again"
@@ -231,13 +231,13 @@ def test_postponed_deadline_does_not_reset_the_timer() -> None:
 def test_an_earlier_deadline_replaces_a_later_one() -> None:
     clock, rung = Clock(), []
     timers = Timers(clock)
-    alarm = Alarm(clock, timers.call_later, lambda: rung.append(clock.now))
-    alarm.at(500)
-    alarm.at(50)
+    alarm = DeadlineTimer(clock, timers.call_later, lambda: rung.append(clock.now))
+    alarm.fire_by(500)
+    alarm.fire_by(50)
     timers.advance(50)
     timers.advance(1000)
     assert rung == [50]
-    alarm.at(2000)
+    alarm.fire_by(2000)
     alarm.cancel()
     timers.advance(3000)
     assert rung == [50]
@@ -248,13 +248,11 @@ def send(name: str, *, waits: bool) -> Send:
 
 
 def opened_store() -> LogStore:
-    return LogStore.open(
-        ForgettingDisk(Random(1)), node_id="n1", cluster_name="c", dice=SeededDice(1), segment_bytes=8192
-    )
+    return LogStore.open(FaultyDisk(Random(1)), node_id="n1", cluster_name="c", rng=SeededRng(1), segment_bytes=8192)
 
 
 def test_held_message_waits_only_for_earlier_writes() -> None:
-    outflow = Outflow(opened_store())
+    outflow = WriteQueue(opened_store())
     assert not outflow.hold(send("free", waits=True)), "nothing is in flight"
     outflow.persist(Persist(1, HardState(1, "n1"), ()))
     assert outflow.hold(send("first", waits=True))
@@ -284,19 +282,19 @@ class Wire:
         pass
 
 
-def formed_turns(clock: Clock, wire: Wire) -> Turns:
+def formed_turns(clock: Clock, wire: Wire) -> RawNode:
     """A follower of a formed cluster, its election deadline set."""
     store = opened_store()
     voters = {"n1": store.store_id, "n2": "b" * 32, "n3": "c" * 32}
     first_entry = Entry(1, 1, CONFIGURATION, encode_configuration(Configuration("a" * 32, 1, voters)))
     store.append(HardState(1, None), [first_entry])
     store.recovered = RecoveredLog(HardState(1, None), (first_entry,))
-    return Turns(
+    return RawNode(
         config=CoreConfig(id="n1", store_id=store.store_id, peers=("n1", "n2", "n3")),
         store=store,
         transport=wire,
         clock=clock,
-        dice=SeededDice(1),
+        rng=SeededRng(1),
         machine=Machine(clock, 0),
         observer=wire,
     )
@@ -319,7 +317,7 @@ def test_after_a_pause_messages_are_handled_before_the_timeout() -> None:
     assert not wire.sent, "the leader's message may still be in the socket"
     assert clock.now < turns.deadline_ns <= clock.now + 2_000_000
     clock.now = turns.deadline_ns
-    turns.take_message("n2", "b" * 32, Append(2, 1, 1, 1, 1, ()))
+    turns.queue_message("n2", "b" * 32, Append(2, 1, 1, 1, 1, ()))
     turns.tick()
     assert turns.core.role is Role.FOLLOWER
     assert turns.core.leader == "n2"
@@ -339,12 +337,12 @@ def test_a_full_inbox_drops_and_counts() -> None:
     clock, wire = Clock(), Wire()
     turns = formed_turns(clock, wire)
     for _ in range(INBOX_MAX + 5):
-        turns.take_message("n2", "b" * 32, Append(2, 1, 1, 1, 1, ()))
+        turns.queue_message("n2", "b" * 32, Append(2, 1, 1, 1, 1, ()))
     assert turns.counters.received_dropped == 5
     turns.turn()
     assert turns.counters.received == INBOX_MAX
-    turns.settle(clock.now)
-    assert not turns.unfinished
+    turns.apply_committed(clock.now)
+    assert not turns.has_work
 
 
 def test_an_oversized_proposal_is_refused_before_it_is_queued() -> None:

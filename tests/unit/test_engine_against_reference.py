@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 from msgspec import UNSET
 
 from scheduler.engine.decision import Decision, place
-from scheduler.engine.filters import FITS, filters_of, verdicts
-from scheduler.engine.ledger import Booking
-from scheduler.engine.ports import key
+from scheduler.engine.filters import FITS, filter_names, verdicts
+from scheduler.engine.ledger import Assumption
+from scheduler.engine.ports import port_key
 from scheduler.engine.selectors import Int64s
-from scheduler.engine.table import Table
+from scheduler.engine.table import ScoreTable
 from scheduler.engine.turn import decide
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.world import PlacementRequest, ClusterView
 from scheduler.model import Taint, TaintEffect, Toleration
 
 ALWAYS = ("cpu", "memory", "pids", "ephemeral-storage")
-UDP = key(80, "UDP")
+UDP = port_key(80, "UDP")
 NAMED = ("b.io/x", "a.io/x")
 """What the world knows; a job may ask for more."""
 
@@ -192,7 +192,7 @@ def columns(rows: Iterable[Sequence[int]], width: int) -> list[Int64s]:
     return list(np.array(list(rows), dtype=np.int64).reshape(-1, width).T)
 
 
-def world_of(nodes: list[Node]) -> World:
+def world_of(nodes: list[Node]) -> ClusterView:
     ports: dict[int, dict[int, int]] = {}
     for slot, node in enumerate(nodes):
         for port in node.ports:
@@ -204,7 +204,7 @@ def world_of(nodes: list[Node]) -> World:
             labels.setdefault(label, {})[slot] = None
         for taint in node.taints:
             taints.setdefault(taint, {})[slot] = None
-    return World(
+    return ClusterView(
         labels=labels,
         taints=taints,
         names=tuple(node.name for node in nodes),
@@ -216,7 +216,7 @@ def world_of(nodes: list[Node]) -> World:
         present=np.array([node.present for node in nodes], dtype=bool),
         ports=ports,
         gpus=devices(nodes) if any(node.gpus for node in nodes) else None,
-        usual=USUAL,
+        gpu_demand=USUAL,
     )
 
 
@@ -225,13 +225,13 @@ def devices(nodes: list[Node]) -> Int64s:
     return np.array([node.gpus + [0] * (most - len(node.gpus)) for node in nodes], dtype=np.int64)
 
 
-def place_all(world: World, requests: list[tuple[str, PlacementRequest]]) -> list[Decision]:
+def place_all(world: ClusterView, requests: list[tuple[str, PlacementRequest]]) -> list[Decision]:
     """Decide in order, each seeing the bookings of those before."""
-    table, made = Table(world), []
+    table, made = ScoreTable(world), []
     for job, request in requests:
         made.append(decide(table, job, request))
         if made[-1].slot is not None:
-            table.ledger.book(Booking(job, request, made[-1].slot))
+            table.cache.assume(Assumption(job, request, made[-1].slot))
     return made
 
 
@@ -336,7 +336,7 @@ def test_uncached_placement_matches_the_reference(nodes: list[Node], wanted: lis
 def test_each_node_is_given_its_first_failing_filter(nodes: list[Node], wanted: list[Ask]) -> None:
     world = world_of(nodes)
     found = verdicts(world, request_of(nodes, wanted[0]), world.used)
-    filters = filters_of(request_of(nodes, wanted[0]))
+    filters = filter_names(request_of(nodes, wanted[0]))
     names = [None if code == FITS else filters[code] for code in found]
     assert names == [first_failing(node, wanted[0]) for node in nodes]
 
@@ -354,7 +354,7 @@ def test_selection_does_not_modify_the_cluster_view(nodes: list[Node], wanted: l
 def test_evicted_row_is_recomputed_with_all_assumptions() -> None:
     nodes = [Node(f"n{k}", (4000, 1 << 30, 100, 0), [0, 0, 0, 0], True, True, []) for k in range(5)]
     wanted = [Ask(f"default/{name}", f"default/{name}.{n}", (100, 64, 1, 0), ()) for n in range(6) for name in "abc"]
-    table = Table(world_of(nodes))
+    table = ScoreTable(world_of(nodes))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("scheduler.engine.table.KINDS_MAX", 1)
         for ask in wanted:
@@ -363,5 +363,5 @@ def test_evicted_row_is_recomputed_with_all_assumptions() -> None:
             assert expected is not None
             assert decision.node == expected.name
             request = PlacementRequest(ask.allocation, (*ask.need, 0, 0), ask.ports)
-            table.ledger.book(Booking(ask.job, request, decision.slot or 0))
+            table.cache.assume(Assumption(ask.job, request, decision.slot or 0))
             slow_book(expected, ask)

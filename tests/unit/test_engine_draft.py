@@ -5,9 +5,9 @@ from __future__ import annotations
 import collections
 
 from scheduler.commands import Placement
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.engine.scores import AMOUNT_MAX, LEAST, UNIT, free_of
+from scheduler.engine.scores import AMOUNT_MAX, FIT_THRESHOLD, UNIT, free_of
 from scheduler.engine.world import PREFERENCE_WEIGHT
 from scheduler.evaluations import pending
 from scheduler.model import Gpus
@@ -59,7 +59,7 @@ def test_every_replica_makes_the_same_plan() -> None:
     for world in worlds:
         world.submit(job(replicas=20))
         world.submit(job("api", replicas=7, cpu_millicores=333))
-    drafts = [draft(world.state, world.now_ms) for world in worlds]
+    drafts = [make_plan(world.state, world.now_ms) for world in worlds]
     assert drafts[0] == drafts[1]
     assert len(drafts[0].placements) == 27
 
@@ -67,7 +67,7 @@ def test_every_replica_makes_the_same_plan() -> None:
 def test_plan_never_exceeds_capacity() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job(replicas=30))
-    made = draft(world.state, world.now_ms)
+    made = make_plan(world.state, world.now_ms)
     assert len(made.placements) == 20
     assert made.blocked == ("default/web",)
     assert world.plan(*made.placements).refused == ()
@@ -77,7 +77,7 @@ def test_a_large_job_does_not_keep_a_small_one_waiting() -> None:
     world = World("a1", "a2", cpu=10**6, pids=10**6, memory=1 << 42)
     world.submit(job("large", replicas=10_000))
     world.submit(job("small", replicas=2))
-    made = draft(world.state, world.now_ms, limit=64)
+    made = make_plan(world.state, world.now_ms, limit=64)
     assert 32 + 2 < len(made.placements) <= 64
     assert made.more
     assert [item.allocation for item in made.placements if "small" in item.allocation] == [
@@ -91,7 +91,7 @@ def test_a_job_that_fits_nowhere_does_not_block_the_next() -> None:
     world = World("a1")
     world.submit(job("huge", cpu_millicores=10**6, replicas=3))
     world.submit(job("small"))
-    made = draft(world.state, world.now_ms)
+    made = make_plan(world.state, world.now_ms)
     assert [item.allocation for item in made.placements] == ["default/small.0"]
     assert made.blocked == ("default/huge",)
     assert not made.more
@@ -100,16 +100,16 @@ def test_a_job_that_fits_nowhere_does_not_block_the_next() -> None:
 def test_nodes_without_a_session_get_nothing() -> None:
     world = World("a1", "a2")
     world.submit(job(replicas=3))
-    made = draft(world.state, world.now_ms, absent=["a2", "never-heard-of"])
+    made = make_plan(world.state, world.now_ms, absent=["a2", "never-heard-of"])
     assert {item.node for item in made.placements} == {"a1"}
-    assert draft(world.state, world.now_ms, absent=["a1", "a2"]).blocked == ("default/web",)
+    assert make_plan(world.state, world.now_ms, absent=["a1", "a2"]).blocked == ("default/web",)
 
 
 def test_in_flight_placements_are_not_repeated_and_hold_capacity() -> None:
     world = World("a1", "a2", cpu=200)
     world.submit(job(replicas=5, ports=()))
-    first = draft(world.state, world.now_ms, limit=2)
-    second = draft(world.state, world.now_ms, in_flight=first.placements)
+    first = make_plan(world.state, world.now_ms, limit=2)
+    second = make_plan(world.state, world.now_ms, in_flight=first.placements)
     names = [item.allocation for item in first.placements + second.placements]
     assert sorted(names) == [f"default/web.{n}" for n in range(4)]
     assert world.plan(*first.placements).refused == ()
@@ -119,21 +119,21 @@ def test_in_flight_placements_are_not_repeated_and_hold_capacity() -> None:
 def test_in_flight_placements_that_no_longer_apply_are_ignored() -> None:
     world = World("a1")
     world.submit(job())
-    first = draft(world.state, world.now_ms)
+    first = make_plan(world.state, world.now_ms)
     world.plan(*first.placements)
     world.submit(job("api"))
-    assert len(draft(world.state, world.now_ms, in_flight=first.placements).placements) == 1
+    assert len(make_plan(world.state, world.now_ms, in_flight=first.placements).placements) == 1
 
 
 def test_skipped_attempts_are_left_out_but_not_later_attempts_of_them() -> None:
     world = World("a1")
     world.submit(job(replicas=2))
     skip = frozenset({("default/web.0", 1)})
-    assert [item.allocation for item in draft(world.state, world.now_ms, skip=skip).placements] == ["default/web.1"]
+    assert [item.allocation for item in make_plan(world.state, world.now_ms, skip=skip).placements] == ["default/web.1"]
     world.schedule()
     world.ends("default/web.0", BAD)
     world.now_ms += 60_000
-    assert [item.attempt for item in draft(world.state, world.now_ms, skip=skip).placements] == [2]
+    assert [item.attempt for item in make_plan(world.state, world.now_ms, skip=skip).placements] == [2]
 
 
 def test_back_off_delays_placement() -> None:
@@ -141,19 +141,19 @@ def test_back_off_delays_placement() -> None:
     world.submit(job())
     world.schedule()
     world.ends("default/web.0", BAD)
-    assert draft(world.state, world.now_ms + 999).placements == ()
-    assert len(draft(world.state, world.now_ms + 1000).placements) == 1
+    assert make_plan(world.state, world.now_ms + 999).placements == ()
+    assert len(make_plan(world.state, world.now_ms + 1000).placements) == 1
 
 
 def test_without_nodes_everything_is_blocked() -> None:
     world = World()
     world.submit(job())
-    assert draft(world.state, world.now_ms).blocked == ("default/web",)
+    assert make_plan(world.state, world.now_ms).blocked == ("default/web",)
 
 
 def test_scores_and_amounts_do_not_overflow() -> None:
     for profile in BUILT_IN.values():
-        assert UNIT * (sum(profile.weights.values()) + max(profile.own, 4 * PREFERENCE_WEIGHT)) < -LEAST
+        assert UNIT * (sum(profile.weights.values()) + max(profile.local_bonus, 4 * PREFERENCE_WEIGHT)) < -FIT_THRESHOLD
     assert AMOUNT_MAX * UNIT < 1 << 63
     world = World()
     world.register("vast", cpu=1 << 60, memory=1 << 60)
@@ -168,8 +168,8 @@ def test_jobs_waiting_for_the_first_node_are_evaluated_once() -> None:
     world = World()
     for number in range(40):
         world.submit(job(f"j{number}"))
-    drafter = Drafter(world.state)
-    drafts = [drafter.draft(world.now_ms, limit=64) for _ in range(20)]
+    planner = Planner(world.state)
+    drafts = [planner.plan(world.now_ms, limit=64) for _ in range(20)]
     assert [drafted.more for drafted in drafts][-2:] == [False, False]
 
 
@@ -180,8 +180,8 @@ def test_failed_gang_attempt_does_not_wake_gpu_jobs() -> None:
         world.register(node, gpus=Gpus(2, "m"))
     for name in ("x", "y", "z"):
         world.submit(job(name, replicas=6, gpu_thousandths=1000, gang=True))
-    drafter = Drafter(world.state)
-    drafts = [drafter.draft(world.now_ms, limit=4) for _ in range(20)]
+    planner = Planner(world.state)
+    drafts = [planner.plan(world.now_ms, limit=4) for _ in range(20)]
     assert [drafted.more for drafted in drafts][-2:] == [False, False]
 
 
@@ -191,7 +191,7 @@ def test_unschedulable_jobs_are_cheap_when_nothing_can_be_preempted() -> None:
         world.submit(job(f"j{number}", cpu_millicores=4000 + number, priority=number))
     world.submit(job("other", cpu_millicores=4000, priority=99))
     assert len(world.schedule().placed) == 1
-    made = draft(world.state, world.now_ms)
+    made = make_plan(world.state, world.now_ms)
     assert (len(made.blocked), made.more) == (80, False)
 
 
@@ -200,19 +200,19 @@ def test_abandoned_placement_wakes_jobs_that_need_its_gpu() -> None:
     world = World()
     world.register("a1", gpus=Gpus(1, "m"))
     world.submit(job(replicas=2, cpu_millicores=0, memory_bytes=0, pids=0, gpu_thousandths=1000))
-    drafter = Drafter(world.state)
-    assert [len(drafter.draft(world.now_ms).placements) for _ in range(2)] == [1, 1]
+    planner = Planner(world.state)
+    assert [len(planner.plan(world.now_ms).placements) for _ in range(2)] == [1, 1]
 
 
 def test_lower_priority_in_flight_is_preempted_once_it_is_placed() -> None:
     world = World("a1", cpu=1000)
     world.submit(job("low", cpu_millicores=1000))
-    drafter = Drafter(world.state)
-    (low,) = drafter.draft(world.now_ms).placements
+    planner = Planner(world.state)
+    (low,) = planner.plan(world.now_ms).placements
     world.submit(job("high", cpu_millicores=1000, priority=9))
-    assert drafter.draft(world.now_ms, in_flight=flying(low)).placements == ()
+    assert planner.plan(world.now_ms, in_flight=flying(low)).placements == ()
     world.plan(low)
-    (high,) = drafter.draft(world.now_ms).placements
+    (high,) = planner.plan(world.now_ms).placements
     assert high.victims == (("default/low.0", world.state.index),)
 
 
@@ -220,21 +220,21 @@ def test_preemption_may_free_a_port_that_an_in_flight_placement_needs() -> None:
     world = World("a1")
     for name in ("web", "api"):
         world.submit(job(name, ports=(80,)))
-    drafter, web = Drafter(world.state), world.at("default/web.0", "a1")
+    planner, web = Planner(world.state), world.at("default/web.0", "a1")
     world.plan(world.at("default/api.0", "a1", victims=()))
-    assert drafter.draft(world.now_ms, in_flight=flying(web)).placements != ()
+    assert planner.plan(world.now_ms, in_flight=flying(web)).placements != ()
     world.stop("api")
-    assert [made.allocation for made in drafter.draft(world.now_ms).placements] == ["default/web.0"]
+    assert [made.allocation for made in planner.plan(world.now_ms).placements] == ["default/web.0"]
 
 
 def test_in_flight_placement_that_changes_node_is_assumed_on_the_new_one() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("web", cpu_millicores=1000))
-    drafter = Drafter(world.state)
-    (web,) = drafter.draft(world.now_ms).placements
+    planner = Planner(world.state)
+    (web,) = planner.plan(world.now_ms).placements
     (other,) = {"a1", "a2"} - {web.node}
     world.submit(job("api", cpu_millicores=1000))
-    (api,) = drafter.draft(world.now_ms, in_flight=flying(world.at("default/web.0", other))).placements
+    (api,) = planner.plan(world.now_ms, in_flight=flying(world.at("default/web.0", other))).placements
     assert api.node == web.node
 
 
@@ -244,11 +244,11 @@ def flying(placement: Placement) -> dict[tuple[str, int], Placement]:
 
 def test_retiring_placements_and_building_rows_use_up_the_cycle_budget() -> None:
     world = World(*(f"n{number}" for number in range(1_100)))
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     world.submit(job(replicas=300))
 
     def drafted(limit: int = 20) -> tuple[Placement, ...]:
-        return drafter.draft(world.now_ms, limit=limit).placements
+        return planner.plan(world.now_ms, limit=limit).placements
 
     first, second = drafted(), drafted()
     assert 0 < len(first) < len(second)

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from scheduler import commands
 from scheduler.commands import Placement
 from scheduler.engine import drafting, drafts
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.table import Table
+from scheduler.engine.drafts import Planner
+from scheduler.engine.table import ScoreTable
 from scheduler.model import (
     Gpus,
     LabelSelector,
-    Neighbours,
-    NeighbourTerm,
+    PodAffinityRules,
+    PodAffinityTerm,
     ResolvedJob,
-    Rules,
+    PlacementRules,
     SpreadConstraint,
     Taint,
     TaintEffect,
@@ -33,10 +33,10 @@ JOBS = ("web", "api", "db", "etl")
 OFFERS = ({}, {"x.io/a": 3}, {"x.io/b": 2})
 ALIKE = LabelSelector({"skerry/job": "web"})
 RULES = {
-    "plain": Rules(),
-    "apart": Rules(neighbours=Neighbours(apart=(NeighbourTerm("zone", ALIKE),))),
-    "near": Rules(neighbours=Neighbours(near=(NeighbourTerm("zone", ALIKE),))),
-    "even": Rules(spread=(SpreadConstraint("zone", 1, "DoNotSchedule", ALIKE),)),
+    "plain": PlacementRules(),
+    "apart": PlacementRules(pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("zone", ALIKE),))),
+    "near": PlacementRules(pod_affinity=PodAffinityRules(required=(PodAffinityTerm("zone", ALIKE),))),
+    "even": PlacementRules(spread=(SpreadConstraint("zone", 1, "DoNotSchedule", ALIKE),)),
 }
 
 PROFILES = ("spread", "binpack", "balanced", "fragmentation")
@@ -111,7 +111,7 @@ class Twins:
 
     def __init__(self) -> None:
         self.worlds = [World(*NODES, cpu=2000), World(*NODES, cpu=2000)]
-        self.kept = Drafter(self.worlds[0].state)
+        self.kept = Planner(self.worlds[0].state)
         self.in_flight: list[tuple[Placement, ...]] = []
         self.absent: list[str] = []
         for node in NODES[:3]:
@@ -129,12 +129,12 @@ class Twins:
     def submit(self, spec: ResolvedJob) -> None:
         self.both(lambda world: world.submit(spec))
 
-    def draft(self, count: int) -> None:
+    def plan(self, count: int) -> None:
         """Both draft everything that fits; the first `count` placements are proposed."""
         flying = {(made.allocation, made.attempt): made for plan in self.in_flight for made in plan}
         found = [
-            drafter.draft(world.now_ms, in_flight=flying, absent=tuple(self.absent))
-            for drafter, world in zip((self.kept, Drafter(self.worlds[1].state)), self.worlds, strict=True)
+            planner.plan(world.now_ms, in_flight=flying, absent=tuple(self.absent))
+            for planner, world in zip((self.kept, Planner(self.worlds[1].state)), self.worlds, strict=True)
         ]
         assert found[0].placements == found[1].placements
         assert found[0].blocked == found[1].blocked
@@ -236,7 +236,7 @@ def test_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
             twins.absent = how
         else:
             twins.step(what, how)
-    twins.draft(12)
+    twins.plan(12)
 
 
 OTHER_DEVICES = [
@@ -260,7 +260,7 @@ def test_gpu_caches_change_no_decision(history: list[tuple[str, Any]]) -> None:
     twins.choose(("", "fragmentation"))
     for what, how in history:
         twins.step(what, how)
-    twins.draft(12)
+    twins.plan(12)
 
 
 def test_node_is_rescored_when_another_device_is_assigned() -> None:
@@ -269,14 +269,14 @@ def test_node_is_rescored_when_another_device_is_assigned() -> None:
     world.register("a", gpus=Gpus(2, "x"))
     world.submit(job("old", gpu_thousandths=500))
     world.schedule()
-    ledger, nodes = Table(world.state.world()).ledger, world.state.books.nodes
+    ledger, nodes = ScoreTable(world.state.cluster_view()).cache, world.state.store.nodes
     ledger.gpus()
     seen = ledger.log.end
     world.ends("default/old.0")
     world.stop("old")
     world.submit(job("new", gpu_thousandths=200))
     world.schedule()
-    assert ledger.follows(nodes.room, nodes.present(()), nodes.gpus.free(1))
+    assert ledger.sync(nodes.capacities, nodes.present(()), nodes.gpus.free(1))
     assert ledger.log.since(seen) == []
     assert ledger.gpus().tolist() == [[800, 1000]]
     assert ledger.log.since(seen) == [0]
@@ -285,10 +285,10 @@ def test_node_is_rescored_when_another_device_is_assigned() -> None:
 class LongQueue(Twins):
     """Twins of which only one keeps its planner."""
 
-    def draft(self, count: int) -> None:
+    def plan(self, count: int) -> None:
         """Draft until nothing more is found, and have all of it committed."""
         for _ in range(DRAFTS_MAX):
-            made = self.kept.draft(self.worlds[0].now_ms, limit=count, absent=tuple(self.absent))
+            made = self.kept.plan(self.worlds[0].now_ms, limit=count, absent=tuple(self.absent))
             self.both(lambda world, made=made: made.placements and world.plan(*made.placements))
             if not made.placements and not made.more:
                 return
@@ -296,11 +296,11 @@ class LongQueue(Twins):
 
     def at_rest(self) -> None:
         """Check with a new planner that the remaining pending allocations fit nowhere."""
-        self.draft(12)
-        fresh, world = Drafter(self.worlds[1].state), self.worlds[1]
+        self.plan(12)
+        fresh, world = Planner(self.worlds[1].state), self.worlds[1]
         more = True
         while more:
-            made = fresh.draft(world.now_ms, absent=tuple(self.absent))
+            made = fresh.plan(world.now_ms, absent=tuple(self.absent))
             assert made.placements == ()
             more = made.more
 
@@ -348,14 +348,14 @@ def test_attempt_with_unknown_outcome_and_its_successor_may_both_be_in_flight() 
     world = World("a1", "a2")
     world.submit(job())
     world.submit(job("other"))
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     older, newer = (world.at("default/web.0", f"a{attempt}", attempt=attempt) for attempt in (1, 2))
     both = {("default/web.0", 1): older, ("default/web.0", 2): newer}
     for flying in (both, {("default/web.0", 2): newer}):
-        assert [each.allocation for each in drafter.draft(world.now_ms, in_flight=flying).placements] == [
+        assert [each.allocation for each in planner.plan(world.now_ms, in_flight=flying).placements] == [
             "default/other.0"
         ]
-    assert len(drafter.draft(world.now_ms).placements) == 2
+    assert len(planner.plan(world.now_ms).placements) == 2
 
 
 def test_in_flight_plan_may_name_a_garbage_collected_victim() -> None:
@@ -364,5 +364,5 @@ def test_in_flight_plan_may_name_a_garbage_collected_victim() -> None:
     world.schedule()
     world.submit(job("web", cpu_millicores=3000, priority=5, rules=RULES["apart"]))
     doubtful = {("default/api.0", 1): Placement("default/api.0", 1, 1, "a1", 1, (("default/gone.0", 2),))}
-    (made,) = Drafter(world.state).draft(world.now_ms, in_flight=doubtful).placements
+    (made,) = Planner(world.state).plan(world.now_ms, in_flight=doubtful).placements
     assert [name for name, _ in made.victims] == ["default/db.0"]

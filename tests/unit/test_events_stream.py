@@ -6,8 +6,8 @@ import asyncio
 import json
 from typing import Any
 
-from scheduler.api.events import LINES_MAX, Events
-from scheduler.changelog import Changelog
+from scheduler.api.events import LINES_MAX, EventStreamHandler
+from scheduler.changelog import EventBroker
 
 
 class Response:
@@ -17,35 +17,37 @@ class Response:
         self.lines: list[dict[str, Any]] = []
         self.may_write = asyncio.Event()
         self.may_write.set()
-        self.news = asyncio.Event()
+        self.wakeup = asyncio.Event()
 
     async def write(self, data: bytes) -> None:
         await self.may_write.wait()
         self.lines += [json.loads(line) for line in data.splitlines()]
-        self.news.set()
+        self.wakeup.set()
 
     async def got(self, count: int) -> list[dict[str, Any]]:
         async with asyncio.timeout(5):
             while len(self.lines) < count:
-                self.news.clear()
-                await self.news.wait()
+                self.wakeup.clear()
+                await self.wakeup.wait()
         return self.lines
 
 
 class Services:
     def __init__(self, changes_max: int = 1000) -> None:
-        self.changelog = Changelog(changes_max=changes_max)
+        self.event_broker = EventBroker(changes_max=changes_max)
 
 
-def start(services: Services, response: Response, since: int, **options: Any) -> tuple[Events, asyncio.Task[None]]:
-    events = Events(services, **options)  # type: ignore[arg-type]
+def start(
+    services: Services, response: Response, since: int, **options: Any
+) -> tuple[EventStreamHandler, asyncio.Task[None]]:
+    events = EventStreamHandler(services, **options)  # type: ignore[arg-type]
     return events, asyncio.create_task(events._follow(response, since))  # type: ignore[arg-type]
 
 
 async def test_changes_come_in_order_then_heartbeats_then_the_end() -> None:
     services, response = Services(), Response()
     for index in (1, 2):
-        services.changelog.add(index, [("job", {"job": f"d/{index}"})])
+        services.event_broker.add(index, [("job", {"job": f"d/{index}"})])
     events, task = start(services, response, 0, heartbeat_s=0.01)
     lines = await response.got(4)
     assert [(line["k"], line["index"]) for line in lines[:4]] == [
@@ -59,7 +61,7 @@ async def test_changes_come_in_order_then_heartbeats_then_the_end() -> None:
 async def test_subscriber_of_dropped_changes_is_notified_of_the_gap() -> None:
     services, response = Services(changes_max=2), Response()
     for index in range(1, 6):
-        services.changelog.add(index, [("job", {})])
+        services.event_broker.add(index, [("job", {})])
     events, task = start(services, response, 1)
     lines = await response.got(3)
     assert [(line["k"], line["index"]) for line in lines] == [("gap", 3), ("job", 4), ("job", 5)]
@@ -69,15 +71,15 @@ async def test_subscriber_of_dropped_changes_is_notified_of_the_gap() -> None:
 
 async def test_slow_subscriber_is_disconnected_with_a_final_line() -> None:
     services, response = Services(changes_max=3), Response()
-    services.changelog.add(1, [("job", {})])
+    services.event_broker.add(1, [("job", {})])
     _, task = start(services, response, 0)
     await response.got(1)
     response.may_write.clear()
-    services.changelog.add(2, [("job", {})])
-    services.changelog.wake()
+    services.event_broker.add(2, [("job", {})])
+    services.event_broker.wake()
     for index in range(3, 10):
         await asyncio.sleep(0)
-        services.changelog.add(index, [("job", {})])
+        services.event_broker.add(index, [("job", {})])
     response.may_write.set()
     async with asyncio.timeout(5):
         await task
@@ -90,7 +92,7 @@ async def test_long_replay_yields_to_the_event_loop() -> None:
     pages = 4
     services, response = Services(changes_max=pages * LINES_MAX), Response()
     for index in range(1, pages * LINES_MAX + 1):
-        services.changelog.add(index, [("job", {})])
+        services.event_broker.add(index, [("job", {})])
     events, task = start(services, response, 0)
     turns = 0
     while len(response.lines) < pages * LINES_MAX:

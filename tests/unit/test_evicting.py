@@ -16,12 +16,12 @@ from structlog import get_logger
 
 from scheduler import commands
 from scheduler.commands import Evict, SetNodeTaints, decode
-from scheduler.evictor import IDLE_S, PAUSE_S, Evictor
+from scheduler.evictor import IDLE_S, PAUSE_S, EvictionController
 from scheduler.explain import explain
 from scheduler.jobfile import resolve_object
 from scheduler.model import OUT_OF_SERVICE, Taint, TaintEffect, Toleration
-from scheduler.state import State
-from scheduler.state.evicting import due
+from scheduler.state import FSM
+from scheduler.state.evicting import eviction_due
 from tests.support.scheduler_world import World, job
 
 GONE, BACK = Taint("gone", "", TaintEffect.NO_EXECUTE), (("gone", ""),)
@@ -48,10 +48,12 @@ def taint(world: World, *put: Taint, remove: Any = ()) -> None:
 def looks(world: World, after_s: float = 0.0) -> str:
     """The leader looks `after_s` later, and has done what is due; returns the allocation's state then."""
     world.now_ms += round(1000 * after_s)
-    command, _ = due(world.state.books, world.now_ms, list(world.state.books.nodes.evicting))
+    command, _ = eviction_due(world.state.store, world.now_ms, list(world.state.store.nodes.evicting))
     if command is not None:
         world.apply(command)
-        assert due(world.state.books, world.now_ms, list(world.state.books.nodes.evicting))[0] is None, "once is enough"
+        assert eviction_due(world.state.store, world.now_ms, list(world.state.store.nodes.evicting))[0] is None, (
+            "once is enough"
+        )
     return world.state_of("default/web.0")
 
 
@@ -62,7 +64,7 @@ def test_allocation_moves_when_its_toleration_expires() -> None:
     assert looks(world, 0.001) == "stopping"
     world.ends("default/web.0")
     world.schedule()
-    assert (world.shown("default/web.0")["node"], world.state_of("default/web.0")) == ("a2", "placed")
+    assert (world.formatted("default/web.0")["node"], world.state_of("default/web.0")) == ("a2", "placed")
 
 
 def test_removing_a_taint_cancels_eviction_and_a_new_taint_restarts_the_timer() -> None:
@@ -167,14 +169,14 @@ def test_stopping_allocation_on_an_out_of_service_node_is_replaced() -> None:
     taint(world, Taint(OUT_OF_SERVICE, "", TaintEffect.NO_EXECUTE))
     looks(world)
     world.schedule()
-    assert world.shown("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0")["node"] == "a2"
 
 
 def test_timer_survives_leader_change_and_restore() -> None:
     world = running(stays(30))
     taint(world, GONE)
     looks(world, 20)
-    restored = State()
+    restored = FSM()
     restored.restore(world.state.index, world.state.term, world.state.freeze().chunks())
     assert restored.digest() == world.state.digest()
     world.state = restored
@@ -199,7 +201,9 @@ def test_controller_evicts_only_the_expired_allocation() -> None:
 
     async def look() -> None:
         consensus: Any = SimpleNamespace(propose=propose)
-        keeper = Evictor(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+        keeper = EvictionController(
+            consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger()
+        )
         with suppress(TimeoutError):
             await asyncio.wait_for(keeper.run(), 0.02)
 
@@ -224,7 +228,9 @@ def test_idle_controller_wakes_when_a_node_is_tainted() -> None:
             heard.set()
 
         consensus: Any = SimpleNamespace(propose=propose)
-        keeper = Evictor(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+        keeper = EvictionController(
+            consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger()
+        )
         looking = asyncio.create_task(keeper.run())
         await asyncio.sleep(2 * PAUSE_S)
         taint(world, GONE)

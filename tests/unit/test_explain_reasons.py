@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from scheduler.commands import SetNodeTaints
-from scheduler.explain import could_ever_fit, explain, why_not_placed
+from scheduler.explain import check_feasible, explain, why_not_placed
 from scheduler.model import Exit, ExitReason, Taint, TaintEffect
 from tests.support.scheduler_world import BAD, GIB, MIB, OK, STOPPED, World, job
 
@@ -209,7 +209,7 @@ def test_nodes_are_listed_by_name() -> None:
 def test_infeasible_job_is_reported_with_the_nearest_miss() -> None:
     world = World("a1", "a2")
     world.register("a3", memory=8 * GIB)
-    misfit = could_ever_fit(world.state, job(memory_bytes=12 * GIB))
+    misfit = check_feasible(world.state, job(memory_bytes=12 * GIB))
     assert misfit is not None
     assert misfit["nearest"] == {
         "node": "a3",
@@ -224,16 +224,16 @@ def test_job_that_fits_an_empty_node_is_feasible_even_if_all_are_full_or_cordone
     world.submit(job(ports=(80,)))
     world.schedule()
     world.cordon("a1")
-    assert could_ever_fit(world.state, job("other", ports=(80,))) is None
+    assert check_feasible(world.state, job("other", ports=(80,))) is None
     world.apply(SetNodeTaints("a1", (Taint("kept", "", TaintEffect.NO_SCHEDULE),), (), 1))
-    assert could_ever_fit(world.state, job("other")) is None, "it may tolerate that, or the taint be taken back"
+    assert check_feasible(world.state, job("other")) is None, "it may tolerate that, or the taint be taken back"
 
 
 def test_no_job_is_infeasible_in_a_cluster_without_nodes() -> None:
-    assert could_ever_fit(World().state, job(cpu_millicores=10**9)) is None
+    assert check_feasible(World().state, job(cpu_millicores=10**9)) is None
 
 
 def test_huge_requests_do_not_overflow_the_distance() -> None:
     world = World("a1")
     world.register("a2", memory=1 << 60)
-    assert could_ever_fit(world.state, job(memory_bytes=(1 << 60) + 1))["nearest"]["node"] == "a2"  # type: ignore[index]
+    assert check_feasible(world.state, job(memory_bytes=(1 << 60) + 1))["nearest"]["node"] == "a2"  # type: ignore[index]

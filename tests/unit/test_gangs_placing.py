@@ -10,16 +10,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from scheduler.commands import SetNodeLabels
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import load_job, resolve_object
-from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules
+from scheduler.model import Gpus, LabelSelector, PodAffinityRules, PodAffinityTerm, ResolvedJob, PlacementRules
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 
 
 def placed(world: World, name: str) -> int:
-    return world.state.books.jobs.by_id[f"default/{name}"].live
+    return world.state.store.jobs.by_id[f"default/{name}"].live
 
 
 def test_gang_waits_until_all_members_fit() -> None:
@@ -27,7 +27,7 @@ def test_gang_waits_until_all_members_fit() -> None:
     world.submit(job("other", cpu_millicores=600))
     world.schedule()
     world.submit(job("gang", replicas=4, cpu_millicores=500, gang=True))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("all or none; 1 of 2 nodes have room for one, and together for 2")
@@ -72,7 +72,7 @@ def test_gang_explanation_mentions_members_in_backoff() -> None:
     world.schedule()
     world.ends("default/gang.0", BAD)
     world.submit(job("gang", kind="batch", gang=True, replicas=2))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("once no member is in backoff")
@@ -82,8 +82,8 @@ def test_anti_affinity_to_others_does_not_make_a_gang_infeasible() -> None:
     world = World("a1", "a2", cpu=1000)
     world.submit(job("low"))
     world.schedule()
-    apart = Neighbours(apart=(NeighbourTerm("skerry/node", LabelSelector({"skerry/job": "low"})),))
-    world.submit(job("gang", replicas=2, cpu_millicores=600, gang=True, rules=Rules(neighbours=apart)))
+    apart = PodAffinityRules(required_anti=(PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "low"})),))
+    world.submit(job("gang", replicas=2, cpu_millicores=600, gang=True, rules=PlacementRules(pod_affinity=apart)))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("1 of 2 nodes have room for one, and together for 1")
@@ -97,7 +97,7 @@ def test_gang_explanation_names_the_blocking_budget(needed: int, is_told: bool) 
     for ordinal in range(9):
         world.runs(f"default/low.{ordinal}")
     world.submit(job("gang", replicas=3, cpu_millicores=600, gang=True, priority=9))
-    assert (draft(world.state, world.now_ms).placements == ()) == is_told
+    assert (make_plan(world.state, world.now_ms).placements == ()) == is_told
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert ("budgets prevent preemption: default/low" in found["reason"]) == is_told
@@ -120,7 +120,7 @@ def test_apply_rejects_a_partial_gang_without_side_effects() -> None:
     crowded = world.plan(*two, world.at("default/gang.2", "a1"))
     assert len(crowded.refused) == 3
     assert placed(world, "gang") == 0
-    assert len(world.state.books.nominations) == 0
+    assert len(world.state.store.nominations) == 0
     assert world.state.freeze().digest().split(":")[0] == before
     assert world.plan(*two, world.at("default/gang.2", "a2")).refused == ()
 
@@ -151,7 +151,7 @@ def crowded(*nodes: str) -> World:
 
 
 def leaving(world: World) -> list[str]:
-    shown = [world.state.job(name) or {} for name in world.state.books.jobs.by_id]
+    shown = [world.state.job(name) or {} for name in world.state.store.jobs.by_id]
     return [item["id"] for each in shown for item in each["allocations"] if item["state"] == "stopping"]
 
 
@@ -173,10 +173,10 @@ def test_nothing_is_preempted_for_a_gang_that_still_would_not_fit() -> None:
     world.submit(job("fixed", cpu_millicores=900, priority=9, node_selector=(("skerry/node", "a3"),)))
     world.schedule()
     world.submit(job("gang", replicas=3, cpu_millicores=700, gang=True, priority=5))
-    drafter = Drafter(world.state)
-    assert drafter.draft(world.now_ms).placements == ()
+    planner = Planner(world.state)
+    assert planner.plan(world.now_ms).placements == ()
     world.submit(job("single", cpu_millicores=700, priority=5))
-    (made,) = drafter.draft(world.now_ms).placements
+    (made,) = planner.plan(world.now_ms).placements
     assert len(made.victims or ()) == 3, "what the gang would have stopped is not believed to leave"
 
 
@@ -191,7 +191,7 @@ def test_gang_starts_over_after_losing_nominated_capacity_to_a_higher_priority()
     for _ in range(3):
         world.schedule()
     assert placed(world, "gang") == 0
-    assert len(world.state.books.nominations) == 0, "others find the room again"
+    assert len(world.state.store.nominations) == 0, "others find the room again"
     world.submit(job("small", cpu_millicores=700))
     assert [name for name, _, _ in world.schedule().placed] == ["default/small.0"]
 
@@ -203,9 +203,9 @@ def test_gang_victims_together_respect_the_disruption_budget() -> None:
     for number in range(2):
         world.report(f"default/low.{number}", "running")
     world.submit(job("gang", replicas=2, cpu_millicores=600, gang=True, priority=9))
-    assert draft(world.state, world.now_ms).placements == ()
-    victims = [(name, world.shown(name)["epoch"]) for name in ("default/low.0", "default/low.1")]
-    nodes = [world.shown(name)["node"] for name, _ in victims]
+    assert make_plan(world.state, world.now_ms).placements == ()
+    victims = [(name, world.formatted(name)["epoch"]) for name in ("default/low.0", "default/low.1")]
+    nodes = [world.formatted(name)["node"] for name, _ in victims]
     forced = [world.at(f"default/gang.{number}", nodes[number], victims=(victims[number],)) for number in range(2)]
     assert {refusal.code for refusal in world.plan(*forced).refused} == {"budget-used-up"}
     assert leaving(world) == []
@@ -259,8 +259,8 @@ def in_racks(*sizes: int, cpu: int = 1000) -> World:
 def near_each_other(name: str, replicas: int, *, apart: str = "", **changes: Any) -> ResolvedJob:
     """A gang that has to be in one rack, and each on its own in a domain of `apart`."""
     own = LabelSelector({"skerry/job": name})
-    rules = Neighbours((NeighbourTerm("rack", own),), (NeighbourTerm(apart, own),) if apart else ())
-    return job(name, replicas=replicas, gang=True, rules=Rules(neighbours=rules), **changes)
+    rules = PodAffinityRules((PodAffinityTerm("rack", own),), (PodAffinityTerm(apart, own),) if apart else ())
+    return job(name, replicas=replicas, gang=True, rules=PlacementRules(pod_affinity=rules), **changes)
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ def test_single_rack_gang_preempts_in_a_rack_that_then_fits_it(replicas: int) ->
         world.schedule()
         world.submit(near_each_other(name, 4, cpu_millicores=400, priority=5))
         world.schedule()
-        for node in world.state.books.nodes.names:
+        for node in world.state.store.nodes.names:
             for stop in world.state.desired_for(node)[1]:
                 world.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
         world.schedule()
@@ -297,8 +297,8 @@ def test_single_rack_gang_preempts_in_a_rack_that_then_fits_it(replicas: int) ->
 
 def test_anti_affine_gang_explanation_says_how_many_fit() -> None:
     world = in_racks(2, 2)
-    apart = Neighbours(apart=(NeighbourTerm("rack", LabelSelector({"skerry/job": "gang"})),))
-    world.submit(job("gang", replicas=3, gang=True, rules=Rules(neighbours=apart)))
+    apart = PodAffinityRules(required_anti=(PodAffinityTerm("rack", LabelSelector({"skerry/job": "gang"})),))
+    world.submit(job("gang", replicas=3, gang=True, rules=PlacementRules(pod_affinity=apart)))
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
@@ -307,14 +307,14 @@ def test_anti_affine_gang_explanation_says_how_many_fit() -> None:
 def test_single_rack_gang_waits_for_the_first_node() -> None:
     world = World()
     world.submit(near_each_other("gang", 2))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     assert explain(world.state, "default/gang", world.now_ms) is not None
 
 
 def test_single_rack_gang_explanation_says_how_many_fit() -> None:
     world = in_racks(2, 2)
     world.submit(near_each_other("gang", 4, cpu_millicores=600))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/gang", world.now_ms)
     assert found is not None
     assert found["reason"].endswith("even if nothing else ran, the nodes would have room for 2 at once")
@@ -323,7 +323,7 @@ def test_single_rack_gang_explanation_says_how_many_fit() -> None:
 def in_zones() -> World:
     """Racks of 1 and 3 nodes in one zone, of 2, 2 and 1 in another."""
     world = in_racks(1, 3, 2, 2, 1)
-    for node in world.state.books.nodes.names:
+    for node in world.state.store.nodes.names:
         world.apply(SetNodeLabels(node, {"zone": "a" if node < "r2" else "b"}, (), world.now_ms))
     return world
 
@@ -337,7 +337,7 @@ def racks_taken(world: World, name: str, replicas: int, **fields: Any) -> set[st
     world.submit(resolve_object({"name": name, "gang": True, "replicas": replicas, **fields}))
     assert world.schedule().refused == ()
     assert placed(world, name) == replicas
-    return {world.shown(f"default/{name}.{number}")["node"][:2] for number in range(replicas)}
+    return {world.formatted(f"default/{name}.{number}")["node"][:2] for number in range(replicas)}
 
 
 @pytest.mark.parametrize(("replicas", "racks"), [(3, "r1"), (5, "r2 r3 r4"), (9, "r0 r1 r2 r3 r4")])
@@ -359,13 +359,13 @@ def test_more_members_join_a_gang_in_its_preferred_domain() -> None:
         world = in_racks(2, 2, 2)
         (first,) = racks_taken(world, name, 1)
         racks_taken(world, name, 3)
-        assert world.shown(f"default/{name}.1")["node"].startswith(first), "though another rack holds both new ones"
+        assert world.formatted(f"default/{name}.1")["node"].startswith(first), "though another rack holds both new ones"
 
 
 def test_gangs_do_not_leak_per_node_indexes() -> None:
     world = in_racks(*[1] * 9, 2)
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     for number in range(8):
         world.submit(near_each_other(f"g{number}", 2, apart="skerry/node"))
-        assert world.plan(*drafter.draft(world.now_ms).placements).placed
-    assert 0 < len(world.state.world().topology._members) <= 2
+        assert world.plan(*planner.plan(world.now_ms).placements).placed
+    assert 0 < len(world.state.cluster_view().topology._members) <= 2

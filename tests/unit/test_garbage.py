@@ -8,9 +8,9 @@ from typing import Any
 import structlog
 
 from raft.messages import COMMAND, Entry
-from scheduler.changelog import Changelog
-from scheduler.machine import Machine
-from scheduler.telling import Told
+from scheduler.changelog import EventBroker
+from scheduler.machine import RaftStateMachine
+from scheduler.telling import DesiredStateTracker
 from tests.support.scheduler_world import World, job
 
 JOBS, REPLICAS = 100, 20
@@ -34,9 +34,9 @@ def test_jobs_allocations_and_events_add_few_gc_tracked_objects() -> None:
         world.submit(job(f"job-{number}", replicas=REPLICAS))
     while len(world.schedule().placed):
         pass
-    changelog = Changelog()
-    machine = Machine(type(world.state)(), observer=Deaf(), changelog=changelog, log=structlog.get_logger())
-    told = Told(machine.state, "a1", 1, takes_changes=True)
+    changelog = EventBroker()
+    machine = RaftStateMachine(type(world.state)(), observer=Deaf(), event_broker=changelog, log=structlog.get_logger())
+    told = DesiredStateTracker(machine.state, "a1", 1, takes_changes=True)
     before = walked()
     machine.apply([Entry(1, index, COMMAND, data) for index, data in enumerate(world.log, start=1)])
     wanted = told.next()

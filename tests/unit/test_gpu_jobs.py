@@ -13,11 +13,11 @@ from agents.settings import settings_from
 from cluster.config import load
 from cluster.errors import ConfigError
 from scheduler.commands import Plan, RegisterNode, SetNodeTaints, SubmitJob, version_of
-from scheduler.engine.drafts import draft
-from scheduler.explain import could_ever_fit, explain
+from scheduler.engine.drafts import make_plan
+from scheduler.explain import check_feasible, explain
 from scheduler.jobfile import JobFileError, resolve_object
 from scheduler.model import GPU_LABEL, Capacity, Gpus, Taint, TaintEffect
-from scheduler.state import State
+from scheduler.state import FSM
 from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.state_views import whole
 
@@ -38,7 +38,7 @@ def asks(gpu: object) -> Any:
 
 
 def held(world: World, allocation: str) -> list[int]:
-    return list(world.shown(allocation).get("gpus", []))
+    return list(world.formatted(allocation).get("gpus", []))
 
 
 @pytest.mark.parametrize(("gpu", "thousandths"), [(1, 1000), ("2", 2000), (0.5, 500), ("125m", 125), ("64", 64_000)])
@@ -79,7 +79,7 @@ def test_a_plan_that_would_overbook_a_device_is_refused_at_apply() -> None:
     (refusal,) = world.plan(second).refused
     assert refusal.code == "no-gpu"
     assert "needs 0.7 GPU, 0.3 free" in refusal.reason
-    assert not draft(world.state, world.now_ms).placements
+    assert not make_plan(world.state, world.now_ms).placements
 
 
 def test_assignment_lists_the_devices_and_the_workload_sees_them() -> None:
@@ -148,11 +148,11 @@ def test_request_that_fits_no_node_is_reported_immediately() -> None:
     world.submit(job("all", gpu_thousandths=2000))
     world.schedule()
     world.apply(SetNodeTaints("a1", (Taint("kept", "", TaintEffect.NO_SCHEDULE),), (), 1))
-    assert could_ever_fit(world.state, job("later", gpu_thousandths=2000)) is None
-    never = could_ever_fit(world.state, job("never", gpu_thousandths=3000))
+    assert check_feasible(world.state, job("later", gpu_thousandths=2000)) is None
+    never = check_feasible(world.state, job("never", gpu_thousandths=3000))
     assert never is not None
     assert "1 fail gpu" in never["reason"]
-    assert could_ever_fit(World("plain").state, job("never", gpu_thousandths=1)) is not None
+    assert check_feasible(World("plain").state, job("never", gpu_thousandths=1)) is not None
 
 
 def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:
@@ -169,40 +169,40 @@ def test_node_with_fewer_gpus_keeps_its_allocations_and_gets_no_more() -> None:
     assert (held(world, "default/two.0"), world.state_of("default/two.1")) == ([0], "pending")
 
 
-def check(state: State) -> None:
+def check(state: FSM) -> None:
     """No device has more on it than there is of it, and what is free is what nobody holds."""
-    books, booked = state.books, Counter[tuple[int, int]]()
-    for slot, rows in enumerate(books.nodes.rows):
+    store, booked = state.store, Counter[tuple[int, int]]()
+    for slot, rows in enumerate(store.nodes.rows):
         for row in rows:
-            if (share := books.attempts.gpus.get(row)) is not None:
+            if (share := store.attempts.gpus.get(row)) is not None:
                 assert len(set(share.devices)) == len(share.devices)
                 booked.update({(slot, device): share.thousandths for device in share.devices})
     assert all(amount <= 1000 for amount in booked.values())
-    for slot in range(len(books.nodes)):
-        free = books.nodes.gpus.free_of(slot)
-        count = books.nodes.entries[slot].gpus.count
+    for slot in range(len(store.nodes)):
+        free = store.nodes.gpus.free_of(slot)
+        count = store.nodes.entries[slot].gpus.count
         assert free == [1000 * (device < count) - booked[slot, device] for device in range(len(free))]
 
 
 @pytest.mark.parametrize("seed", range(12))
 def test_devices_are_never_overbooked_whatever_comes_and_goes(seed: int) -> None:
-    dice, world = Random(seed), cluster(a1=1, a2=3, a3=4)
+    rng, world = Random(seed), cluster(a1=1, a2=3, a3=4)
     names = [f"j{number}" for number in range(8)]
     for step in range(40):
-        name = dice.choice(names)
-        gpu = dice.choice((0, 230, 470, 500, 1000, 2000))
-        if dice.random() < 0.6:
-            world.submit(job(name, gpu_thousandths=gpu, replicas=dice.randint(1, 4)))
+        name = rng.choice(names)
+        gpu = rng.choice((0, 230, 470, 500, 1000, 2000))
+        if rng.random() < 0.6:
+            world.submit(job(name, gpu_thousandths=gpu, replicas=rng.randint(1, 4)))
         else:
             world.stop(name)
         assert not world.schedule().refused, "a plan for the present state stands"
         for node in ("a1", "a2", "a3"):
             for stop in world.state.desired_for(node)[1]:
-                if dice.random() < 0.7:
+                if rng.random() < 0.7:
                     world.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
         check(world.state)
         if step == 20:
-            again = State()
+            again = FSM()
             again.restore(world.state.index, world.state.term, [b"".join(world.state.freeze().chunks())])
             assert whole(again) == whole(world.state)
             world.state = again

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raft.errors import OutcomeUnknown
-from scheduler.errors import LockBusy, LockLost, RefusedByState
+from scheduler.errors import LockBusy, LockLost, CommandRejected
 from scheduler.held_lock import Lock
 from tests.support.virtual_loop import run_virtually
 
@@ -40,7 +40,7 @@ class Cluster:
             return {"session": f"s{self.sessions}"}
         if word == "acquire":
             if body["session"] in self.expired:
-                raise RefusedByState("session-expired", "it is over", "")
+                raise CommandRejected("session-expired", "it is over", "")
             self.waits -= 1
             await asyncio.sleep(extra_s if self.waits >= 0 else 0)
             return {"state": "waiting" if self.waits >= 0 else "held", "token": f"1:{len(self.asked)}"}
@@ -49,7 +49,7 @@ class Cluster:
     def lock(self, wait_s: float | None = None) -> Lock:
         return Lock(self.call, "x", ttl_s=TTL_S, wait_s=wait_s, client="me", now_ns=lambda: round(now() * 1e9))
 
-    def words(self, word: str) -> list[dict[str, Any]]:
+    def literals(self, word: str) -> list[dict[str, Any]]:
         return [body for said, body in self.asked if said == word]
 
 
@@ -82,7 +82,7 @@ def test_renewed_lock_stays_held_and_can_be_reacquired() -> None:
         first = lock.token
         await hold(lock, 1)
         assert lock.token != first
-        assert cluster.sessions == len(cluster.words("close")) == 2
+        assert cluster.sessions == len(cluster.literals("close")) == 2
         assert lock.left_s == 0
 
     run_virtually(main())
@@ -105,12 +105,12 @@ def test_waiter_retries_with_the_same_serial_and_times_out() -> None:
     async def main() -> None:
         patient = Cluster(waits=3)
         await hold(patient.lock(), 0)
-        assert {(body["session"], body["serial"]) for body in patient.words("acquire")} == {("s1", 1)}
+        assert {(body["session"], body["serial"]) for body in patient.literals("acquire")} == {("s1", 1)}
         busy, began = Cluster(waits=100), now()
         with pytest.raises(LockBusy):
             await busy.lock(wait_s=30).acquire()
         assert 30 <= now() - began < 31
-        assert busy.words("close"), "it leaves the line"
+        assert busy.literals("close"), "it leaves the line"
 
     run_virtually(main())
 

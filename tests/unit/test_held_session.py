@@ -8,9 +8,9 @@ from unittest.mock import AsyncMock, Mock
 
 from raft.errors import NoQuorum
 from scheduler.commands import AllocationStatus
-from scheduler.held_session import HeldSession
+from scheduler.held_session import AgentSession
 from scheduler.model import Capacity
-from scheduler.pace import Pace
+from scheduler.pace import Throttle
 from scheduler.proposals import Applied
 from scheduler.session import PROTOCOL_VERSION, AgentHello, Desired, Status, StatusCommitted
 from scheduler.state.results import StatusResult
@@ -48,8 +48,8 @@ def test_desired_state_is_sent_once_the_quorum_returns() -> None:
     world.schedule()
 
     async def serve() -> None:
-        session = HeldSession(
-            wire=wire, hello=HELLO, generation=1, state=world.state, door=Door(2), log=None, wall_ms=lambda: 0,
+        session = AgentSession(
+            wire=wire, hello=HELLO, generation=1, state=world.state, proposer=Door(2), log=None, wall_ms=lambda: 0,
             wait_applied=None, renewals=None, added=tuple, reports=None,
         )  # type: ignore[arg-type]  # fmt: skip
         push = asyncio.create_task(session._push())
@@ -79,9 +79,9 @@ def test_report_is_acknowledged_only_after_it_is_committed() -> None:
     wire, log = Wire(), Log()
 
     async def serve() -> None:
-        session = HeldSession(
-            wire=wire, hello=HELLO, generation=1, state=World("a1").state, door=log, log=Mock(), wall_ms=lambda: 0,
-            wait_applied=AsyncMock(), renewals=None, added=tuple, reports=Pace(0.05),
+        session = AgentSession(
+            wire=wire, hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(), wall_ms=lambda: 0,
+            wait_applied=AsyncMock(), renewals=None, added=tuple, reports=Throttle(0.05),
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())
         status = Status(1, 0, (AllocationStatus("default/web.0", 3, 1, "running", 7, "", None),), ())
@@ -109,11 +109,11 @@ class Watched:
 
 
 def test_reports_of_many_sessions_are_committed_together() -> None:
-    log, reports = Watched(), Pace(0.05)
+    log, reports = Watched(), Throttle(0.05)
 
     async def report(at_s: float) -> None:
-        session = HeldSession(
-            wire=Wire(), hello=HELLO, generation=1, state=World("a1").state, door=log, log=Mock(), wall_ms=lambda: 0,
+        session = AgentSession(
+            wire=Wire(), hello=HELLO, generation=1, state=World("a1").state, proposer=log, log=Mock(), wall_ms=lambda: 0,
             wait_applied=AsyncMock(), renewals=None, added=tuple, reports=reports,
         )  # type: ignore[arg-type]  # fmt: skip
         committing = asyncio.create_task(session._commit())

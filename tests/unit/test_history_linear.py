@@ -19,10 +19,10 @@ def test_the_search_agrees_with_trying_every_order(kind: str) -> None:
     """Small histories, honest and spoiled, with calls that nobody got an answer to."""
     verdicts = {True: 0, False: 0}
     for seed in range(SMALL):
-        dice = Random(f"{kind}:{seed}")
-        history = made_by_one_copy(dice, kind, dice.randint(1, 6), dice.randint(1, 4), unanswered=0.2)
+        rng = Random(f"{kind}:{seed}")
+        history = made_by_one_copy(rng, kind, rng.randint(1, 6), rng.randint(1, 4), unanswered=0.2)
         if seed % 3:
-            history = spoiled(dice, kind, history)
+            history = spoiled(rng, kind, history)
         wanted = by_trying_all(history, MODELS[kind])
         assert check_key(history, MODELS[kind]).ok is wanted, (seed, history)
         assert wanted or seed % 3, "one copy's own answers have an order"

@@ -11,10 +11,10 @@ from unittest.mock import patch
 import pytest
 from msgspec import Struct
 
-from cluster.aiohttp_network import handling
+from cluster.aiohttp_network import make_handler
 from cluster.http import Api, Call, Route
 from cluster.network import ListenLimits
-from cluster.security import Authority, Scope
+from cluster.security import Authorizer, Scope
 from cluster.sockets import Listener
 from tests.support.link_bed import until
 
@@ -95,8 +95,8 @@ class Served:
             Route(method="GET", path="/lost", handler=self._lost, returns=int, **row),
             Route(method="DELETE", path="/nothing", handler=self._nothing, **row),
         ]
-        api = Api(routes, title="x", version="1", authority=Authority({"x": Scope.READ}))
-        self.listener = Listener(handling({}, api), limits or ListenLimits())
+        api = Api(routes, title="x", version="1", authority=Authorizer({"x": Scope.READ}))
+        self.listener = Listener(make_handler({}, api), limits or ListenLimits())
 
     def connect(self) -> Wire:
         wire = Wire()
@@ -105,23 +105,23 @@ class Served:
         return wire
 
     async def _echo(self, call: Call) -> Any:
-        await self._wait()
+        await self._schedule_retransmit()
         return call.body
 
     async def _count(self, call: Call) -> Any:
-        await self._wait()
+        await self._schedule_retransmit()
         return call.query.since + 1
 
     async def _stream(self, call: Call) -> None:
         flow = await call.request.begin(media="text/plain", headers={}, length=4)
         await flow.write(b"ab")
-        await self._wait()
+        await self._schedule_retransmit()
         await flow.write(b"cd")
 
     async def _broken(self, call: Call) -> None:
         flow = await call.request.begin(media="text/plain", headers={}, length=4)
         await flow.write(b"ab")
-        await self._wait()
+        await self._schedule_retransmit()
         raise ValueError("the rest cannot be read")
 
     async def _lost(self, call: Call) -> None:
@@ -130,7 +130,7 @@ class Served:
     async def _nothing(self, call: Call) -> None:
         return None
 
-    async def _wait(self) -> None:
+    async def _schedule_retransmit(self) -> None:
         self.entered += 1
         await self.hold.wait()
 

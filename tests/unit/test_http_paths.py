@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.paths import Paths
+from cluster.paths import Router
 
 
 @pytest.fixture
-def paths() -> Paths[str]:
-    made: Paths[str] = Paths()
+def paths() -> Router[str]:
+    made: Router[str] = Router()
     for path, method, row in (
         ("/v1/jobs", "GET", "list"),
         ("/v1/jobs", "POST", "submit"),

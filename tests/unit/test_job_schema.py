@@ -18,14 +18,14 @@ import msgspec
 import pytest
 
 from scheduler import commands, defragmenting
-from scheduler.engine.drafts import Drafter
+from scheduler.engine.drafts import Planner
 from scheduler.engine.profiles import BUILT_IN
 from scheduler.errors import JobFileError
-from scheduler.explain import could_ever_fit, explain
+from scheduler.explain import check_feasible, explain
 from scheduler.jobfile import resolve_object
 from scheduler.jobspec import job_schemas
-from scheduler.model import GANG_MAX, JOB_FILE_BYTES_MAX, ONCE, UNITS_MAX, Gpus, ResolvedJob, Taint, TaintEffect
-from scheduler.state import State, evicting, paged, reserving, rolling
+from scheduler.model import GANG_MAX, JOB_FILE_BYTES_MAX, NO_CRON, UNITS_MAX, Gpus, ResolvedJob, Taint, TaintEffect
+from scheduler.state import FSM, evicting, paged, reserving, rolling
 from scheduler.timetable import last_ms, next_ms
 from tests.support.scheduler_world import BAD, STOPPED, World
 
@@ -155,35 +155,35 @@ def cluster(rng: random.Random) -> World:
     return world
 
 
-def exercise(world: World, planner: Drafter, spec: ResolvedJob) -> bool:
+def exercise(world: World, planner: Planner, spec: ResolvedJob) -> bool:
     """Submit, plan, reconcile and explain a job. Return whether any of it was placed."""
-    state, books = world.state, world.state.books
-    could_ever_fit(state, spec)  # submit it regardless: the nodes could have shrunk after admission
+    state, store = world.state, world.state.store
+    check_feasible(state, spec)  # submit it regardless: the nodes could have shrunk after admission
     result = world.submit(spec)
     if not result.ok:
         assert result.code == "over-quota", result.message
         return False
-    if spec.cron != ONCE:
+    if spec.cron != NO_CRON:
         last_ms(spec.cron, world.now_ms)
         due_ms = next_ms(spec.cron, world.now_ms)
         assert world.apply(commands.StartRuns((commands.Run(result.job, result.version, due_ms),), world.now_ms)).ok
     placed = False
     for takes in (lambda job: job == result.job, None):
         msgspec.json.encode(explain(state, result.job, world.now_ms))
-        plan = world.plan(*planner.draft(world.now_ms, limit=6, takes=takes).placements)
-        placed |= books.jobs.by_id[result.job].live > 0
+        plan = world.plan(*planner.plan(world.now_ms, limit=6, is_local=takes).placements)
+        placed |= store.jobs.by_id[result.job].live > 0
         for allocation, _, _ in plan.placed:
             world.runs(allocation)
         for allocation, _, _ in plan.placed[2:3]:
             world.ends(allocation, BAD)
-        for node in books.nodes.names:
+        for node in store.nodes.names:
             for stop in state.desired_for(node)[1]:
                 world.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
     world.now_ms += reserving.WAITED_MS
     for command in (
-        rolling.due(books, world.now_ms)[0],
-        evicting.due(books, world.now_ms, books.nodes.evicting)[0],
-        reserving.due(books, world.now_ms),
+        rolling.rollout_due(store, world.now_ms)[0],
+        evicting.eviction_due(store, world.now_ms, store.nodes.evicting)[0],
+        reserving.reservation_due(store, world.now_ms),
         next(filter(None, defragmenting.search(state, world.now_ms)), None),
     ):
         if command is not None:
@@ -201,9 +201,9 @@ def test_generated_jobs_raise_nothing_but_validation_errors() -> None:
         rng.seed(seed)
         try:
             world = cluster(rng)
-            planner = Drafter(world.state)
+            planner = Planner(world.state)
             placed += sum(exercise(world, planner, generator.job()) for _ in range(JOBS_PER_CLUSTER))
-            State().restore(world.state.index, 1, world.state.freeze().chunks())
+            FSM().restore(world.state.index, 1, world.state.freeze().chunks())
         except Exception as error:
             error.add_note(f"seed {seed}")
             raise

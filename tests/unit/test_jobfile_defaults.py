@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from scheduler.dimensions import booked
+from scheduler.dimensions import requests_by_name
 from scheduler.jobfile import load_job, parse_job, resolve_object
 from scheduler.model import Limits, ResolvedJob, Toleration
 
@@ -153,5 +153,5 @@ def test_selector_tolerations_and_priority_are_resolved() -> None:
 
 def test_requests_are_listed_by_resource() -> None:
     asked = {"requests": {"cpu": "250m", "memory": "1Gi", "pids": 7, "gpu": "0.5"}, "limits": {"cpu": 4}}
-    assert booked(resolved(resources=asked)) == {"cpu": 250, "memory": 1 << 30, "pids": 7, "gpu": 500}
-    assert booked(resolved()) == {"cpu": 100, "memory": 64 * MIB, "pids": 64}
+    assert requests_by_name(resolved(resources=asked)) == {"cpu": 250, "memory": 1 << 30, "pids": 7, "gpu": 500}
+    assert requests_by_name(resolved()) == {"cpu": 100, "memory": 64 * MIB, "pids": 64}

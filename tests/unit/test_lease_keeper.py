@@ -12,14 +12,14 @@ import pytest
 from raft.errors import NotLeader, OutcomeUnknown, SkerryError
 from scheduler import commands
 from scheduler.errors import NodeInUse
-from scheduler.flapping import FLAPPING, LOSSES, WINDOW_NS, Flaps
-from scheduler.lease_keeper import LeaseKeeper
-from scheduler.leases import MS_NS, Rules
+from scheduler.flapping import FLAPPING, FLAP_LOSSES, FLAP_WINDOW_NS, FlapDetector
+from scheduler.lease_keeper import NodeLeaseManager
+from scheduler.leases import MS_NS, LeaseTiming
 from scheduler.model import Capacity
-from scheduler.renewals import Grant, Renewal, Renewals, RenewCall
+from scheduler.renewals import Grant, Renewal, RenewalForwarder, RenewRequest
 from tests.support.scheduler_world import World, job
 
-RULES = Rules(lease_ns=100 * MS_NS, reconnect_ns=100 * MS_NS, drift_ppm=1000, delta_ns=10 * MS_NS)
+RULES = LeaseTiming(lease_ns=100 * MS_NS, reconnect_ns=100 * MS_NS, drift_ppm=1000, fence_margin_ns=10 * MS_NS)
 WAIT_S = 10.0
 
 
@@ -70,7 +70,7 @@ class Bench:
         self.changed = asyncio.Condition()
         self.trace = Trace()
         self.leader = "n1"
-        self.keeper = LeaseKeeper(
+        self.keeper = NodeLeaseManager(
             node="n1", consensus=self, term=lambda: self.term, state=self.world.state, rules=RULES, trace=self.trace,
             log=Quiet(), now_ns=lambda: self.now_ns, wall_ms=lambda: self.world.now_ms,
         )  # fmt: skip
@@ -104,16 +104,16 @@ class Bench:
             await self.changed.wait_for(holds)
 
     async def renew(self, node: str = "a1", number: int = 1, incarnation: str = "i1") -> Grant:
-        reply = await self.keeper.renew(RenewCall((Renewal(node, incarnation, number),), 1000))
+        reply = await self.keeper.renew(RenewRequest((Renewal(node, incarnation, number),), 1000))
         return reply.grants[0]
 
     def pass_ms(self, ms: int) -> None:
         self.now_ns += ms * MS_NS
-        self.keeper._woken.ring()  # the clock is the test's, so the keeper's own timer does not know
+        self.keeper._woken.set()  # the clock is the test's, so the keeper's own timer does not know
 
     @asynccontextmanager
-    async def reign(self) -> AsyncIterator[None]:
-        task = asyncio.ensure_future(self.keeper.reign())
+    async def leading(self) -> AsyncIterator[None]:
+        task = asyncio.ensure_future(self.keeper.run())
         await asyncio.sleep(0)
         try:
             yield
@@ -125,7 +125,7 @@ class Bench:
 
 async def test_a_registered_node_is_granted_the_lease_of_its_registration() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         grant = await bench.renew()
     assert (grant.code, grant.lease_ms) == ("", 100)
     entry = bench.world.state.registration("a1")
@@ -141,7 +141,7 @@ def second_agent(boot: str = "b1", installation: str = "first") -> commands.Regi
 async def test_clone_is_rejected_with_an_alert_while_the_original_renews(clone: commands.RegisterNode) -> None:
     bench = Bench()
     bench.world.register("a1", installation="first")
-    async with bench.reign():
+    async with bench.leading():
         for _ in range(10):
             await bench.renew()
             bench.pass_ms(40)
@@ -154,7 +154,7 @@ async def test_clone_is_rejected_with_an_alert_while_the_original_renews(clone: 
 
 async def test_restart_is_admitted_at_once_and_reboot_after_half_a_lease_without_an_alert() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         await bench.renew()
         bench.keeper.check_registration(second_agent())
         bench.pass_ms(49)
@@ -173,7 +173,7 @@ async def test_non_leader_grants_nothing() -> None:
 
 async def test_a_round_that_ends_in_another_term_confirms_nothing() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         bench.rounds.clear()
         asked = asyncio.ensure_future(bench.renew())
         await bench.until(lambda: bench.rounds_begun)
@@ -185,7 +185,7 @@ async def test_a_round_that_ends_in_another_term_confirms_nothing() -> None:
 
 async def test_each_renewal_waits_for_a_round_begun_after_it() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         bench.rounds.clear()
         first, second = (asyncio.ensure_future(bench.renew(number=number)) for number in (1, 2))
         await bench.until(lambda: bench.rounds_begun == 2)
@@ -195,7 +195,7 @@ async def test_each_renewal_waits_for_a_round_begun_after_it() -> None:
 
 async def test_a_silent_node_is_declared_lost_and_has_to_register() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         bench.pass_ms(110)
         await asyncio.sleep(0)
         assert bench.proposed == []
@@ -211,7 +211,7 @@ async def test_a_silent_node_is_declared_lost_and_has_to_register() -> None:
 
 async def test_losses_and_confirmations_are_traced() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         await bench.renew(number=7)
         bench.pass_ms(111)
         await bench.until(lambda: bench.proposed)
@@ -234,7 +234,7 @@ async def test_loss_waits_for_the_longest_grace_of_fenced_workloads() -> None:
     for name, grace_s, on_disconnect in (("slow", 2, "stop"), ("slower", 60, "keep")):
         bench.world.submit(job(name, grace_s=grace_s, on_disconnect=on_disconnect))
     bench.world.schedule()
-    async with bench.reign():
+    async with bench.leading():
         bench.pass_ms(2_110)
         await asyncio.sleep(0)
         assert bench.proposed == []
@@ -244,7 +244,7 @@ async def test_loss_waits_for_the_longest_grace_of_fenced_workloads() -> None:
 
 async def test_while_a_loss_is_being_decided_renewals_and_confirmations_are_withheld() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         bench.rounds.clear()
         flying = asyncio.ensure_future(bench.renew(number=1))
         await bench.until(lambda: bench.rounds_begun == 1)
@@ -262,7 +262,7 @@ async def test_while_a_loss_is_being_decided_renewals_and_confirmations_are_with
 async def test_a_loss_of_unknown_outcome_is_proposed_again_until_it_is_known() -> None:
     bench = Bench("a1")
     bench.fails = [OutcomeUnknown("the reply was lost")]
-    async with bench.reign():
+    async with bench.leading():
         bench.pass_ms(200)
         await bench.until(lambda: len(bench.proposed) == 1)
         assert (await bench.renew()).code == "withheld"
@@ -272,7 +272,7 @@ async def test_a_loss_of_unknown_outcome_is_proposed_again_until_it_is_known() -
 
 async def test_a_refused_loss_lets_the_node_renew_again() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         bench.log.clear()
         bench.pass_ms(200)
         await bench.until(lambda: bench.proposed)
@@ -287,7 +287,7 @@ async def test_a_refused_loss_lets_the_node_renew_again() -> None:
 
 async def test_another_incarnations_renewals_are_not_confirmed() -> None:
     bench = Bench("a1")
-    async with bench.reign():
+    async with bench.leading():
         assert (await bench.renew(incarnation="i2")).code == "stale-incarnation"
         assert (await bench.renew(node="a9")).code == "no-such-node"
 
@@ -295,7 +295,7 @@ async def test_another_incarnations_renewals_are_not_confirmed() -> None:
 async def test_a_storm_pauses_and_alerts_and_ends() -> None:
     nodes = [f"a{number}" for number in range(1, 6)]
     bench = Bench(*nodes)
-    async with bench.reign():
+    async with bench.leading():
         bench.pass_ms(200)
         for _ in range(3):
             await asyncio.sleep(0)
@@ -311,7 +311,7 @@ async def test_new_sandboxer_is_schedulable_after_the_previous_lease_expires() -
     bench = Bench("a1")
     bench.world.submit(job(on_disconnect="stop", grace_s=0))
     bench.world.schedule()
-    async with bench.reign():
+    async with bench.leading():
         await bench.renew()
         bench.world.register("a1", incarnation="i2")
         bench.keeper.applied(bench.world.state.index)
@@ -325,10 +325,10 @@ async def test_new_sandboxer_is_schedulable_after_the_previous_lease_expires() -
 async def test_renewals_are_forwarded_to_the_leader_and_fail_without_one() -> None:
     bench = Bench("a1")
     leader: list[str | None] = ["n1"]
-    renewals = Renewals(node="n1", leader=lambda: leader[0], peers=Unreachable(), keeper=bench.keeper)
+    renewals = RenewalForwarder(node="n1", leader=lambda: leader[0], peers=Unreachable(), manager=bench.keeper)
     serving = asyncio.ensure_future(renewals.run())
     try:
-        async with bench.reign():
+        async with bench.leading():
             index, grant = await renewals.renew(Renewal("a1", "i1", 1))
             assert (index, grant.code) == (bench.world.state.index, "")
             for name in (None, "n2"):
@@ -346,9 +346,9 @@ class Unreachable:
 
 async def test_flapping_node_stays_tainted_until_stable_across_leader_changes() -> None:
     bench = Bench("a1")
-    world, entries = bench.world, bench.world.state.books.nodes.entries
-    async with bench.reign():
-        for _ in range(LOSSES):
+    world, entries = bench.world, bench.world.state.store.nodes.entries
+    async with bench.leading():
+        for _ in range(FLAP_LOSSES):
             assert entries[0].given_taints == ()
             bench.pass_ms(1000)
             await bench.until(lambda: entries[0].lost_index)
@@ -358,17 +358,17 @@ async def test_flapping_node_stays_tainted_until_stable_across_leader_changes() 
     for name, node in (("first", "a2"), ("second", "a1")):
         world.submit(job(name, cpu_millicores=600))
         world.schedule()
-        assert world.shown(f"default/{name}.0")["node"] == node
-    async with bench.reign():
-        bench.pass_ms(WINDOW_NS // MS_NS)
+        assert world.formatted(f"default/{name}.0")["node"] == node
+    async with bench.leading():
+        bench.pass_ms(FLAP_WINDOW_NS // MS_NS)
         await bench.renew()
         await bench.until(lambda: entries[0].given_taints == ())
 
 
 def test_rare_losses_are_not_flapping_and_each_loss_extends_the_taint() -> None:
-    flaps = Flaps(0)
-    assert not any(flaps.lost("a1", number * WINDOW_NS // 2) for number in range(5))
-    assert flaps.lost("a1", 2 * WINDOW_NS + 1)
-    assert flaps.steady(["a1"], 3 * WINDOW_NS) == []
-    assert flaps.steady(["a1"], 3 * WINDOW_NS + 1) == ["a1"]
-    assert Flaps(3 * WINDOW_NS).steady(["a1"], 3 * WINDOW_NS + 1) == [], "a new leader cannot know"
+    flaps = FlapDetector(0)
+    assert not any(flaps.record_loss("a1", number * FLAP_WINDOW_NS // 2) for number in range(5))
+    assert flaps.record_loss("a1", 2 * FLAP_WINDOW_NS + 1)
+    assert flaps.recovered(["a1"], 3 * FLAP_WINDOW_NS) == []
+    assert flaps.recovered(["a1"], 3 * FLAP_WINDOW_NS + 1) == ["a1"]
+    assert FlapDetector(3 * FLAP_WINDOW_NS).recovered(["a1"], 3 * FLAP_WINDOW_NS + 1) == [], "a new leader cannot know"

@@ -11,13 +11,13 @@ from scheduler.lifecycle import (
     ENDED,
     LIVE,
     TRANSITIONS,
-    Happening,
+    AttemptEvent,
     JobState,
     backoff_ms,
-    happening_of,
+    exit_event,
     job_state,
     next_state,
-    starts_again,
+    should_restart,
 )
 from scheduler.model import AllocationState, Exit, RestartPolicy
 
@@ -30,16 +30,16 @@ def test_every_state_is_live_or_ended() -> None:
 
 @pytest.mark.parametrize("state", ENDED)
 def test_terminal_states_have_no_transitions(state: AllocationState) -> None:
-    assert [next_state(state, happening) for happening in Happening] == [None] * len(Happening)
+    assert [next_state(state, happening) for happening in AttemptEvent] == [None] * len(AttemptEvent)
 
 
-@pytest.mark.parametrize(("state", "happening"), list(itertools.product(LIVE, Happening)))
-def test_live_states_handle_every_event(state: AllocationState, happening: Happening) -> None:
+@pytest.mark.parametrize(("state", "happening"), list(itertools.product(LIVE, AttemptEvent)))
+def test_live_states_handle_every_event(state: AllocationState, happening: AttemptEvent) -> None:
     assert next_state(state, happening) is TRANSITIONS[state, happening]
 
 
 def test_ordered_stop_is_never_reverted() -> None:
-    after = {next_state(S.STOPPING, happening) for happening in Happening}
+    after = {next_state(S.STOPPING, happening) for happening in AttemptEvent}
     assert after == {S.STOPPING, S.STOPPED, S.LOST, S.UNKNOWN}  # unknown keeps its `stop_index`: AttemptTable.standing
 
 
@@ -50,23 +50,23 @@ def test_an_attempt_never_returns_to_placed() -> None:
 @pytest.mark.parametrize(
     ("end", "happening"),
     [
-        (Exit(0, None, "exited", True), Happening.SUCCEEDED),
-        (Exit(1, None, "exited", True), Happening.BROKE),
-        (Exit(None, None, "exited", False), Happening.BROKE),
-        (Exit(0, None, "exited", False), Happening.BROKE),
-        (Exit(None, 9, "signaled", True), Happening.BROKE),
-        (Exit(None, 9, "oom", True), Happening.BROKE),
-        (Exit(0, None, "oom", True), Happening.BROKE),
-        (Exit(None, None, "start-failed", False), Happening.BROKE),
-        (Exit(0, None, "timeout", True), Happening.BROKE),
-        (Exit(None, None, "timeout", False), Happening.BROKE),
-        (Exit(None, 15, "stopped", True), Happening.WAS_STOPPED),
-        (Exit(None, None, "lost", False), Happening.VANISHED),
-        (Exit(None, None, "something-new", False), Happening.BROKE),
+        (Exit(0, None, "exited", True), AttemptEvent.SUCCEEDED),
+        (Exit(1, None, "exited", True), AttemptEvent.FAILED),
+        (Exit(None, None, "exited", False), AttemptEvent.FAILED),
+        (Exit(0, None, "exited", False), AttemptEvent.FAILED),
+        (Exit(None, 9, "signaled", True), AttemptEvent.FAILED),
+        (Exit(None, 9, "oom", True), AttemptEvent.FAILED),
+        (Exit(0, None, "oom", True), AttemptEvent.FAILED),
+        (Exit(None, None, "start-failed", False), AttemptEvent.FAILED),
+        (Exit(0, None, "timeout", True), AttemptEvent.FAILED),
+        (Exit(None, None, "timeout", False), AttemptEvent.FAILED),
+        (Exit(None, 15, "stopped", True), AttemptEvent.WAS_STOPPED),
+        (Exit(None, None, "lost", False), AttemptEvent.VANISHED),
+        (Exit(None, None, "something-new", False), AttemptEvent.FAILED),
     ],
 )
-def test_only_a_known_exit_code_of_zero_is_success(end: Exit, happening: Happening) -> None:
-    assert happening_of(end) is happening
+def test_only_a_known_exit_code_of_zero_is_success(end: Exit, happening: AttemptEvent) -> None:
+    assert exit_event(end) is happening
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_only_a_known_exit_code_of_zero_is_success(end: Exit, happening: Happeni
 def test_the_restart_policy_decides_whether_it_starts_again(
     policy: str, ended: AllocationState, failures: int, limit: int, again: bool
 ) -> None:
-    assert starts_again(RestartPolicy(policy), ended, failures, limit) is again
+    assert should_restart(RestartPolicy(policy), ended, failures, limit) is again
 
 
 def test_the_back_off_doubles_from_one_second_to_thirty() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from scheduler.api.clients import AcquireCall, Clients
+from scheduler.api.clients import AcquireRequest, LockHandlers
 from scheduler.state.results import LockResult
 
 
@@ -14,7 +14,7 @@ class JoiningReplica:
 
     def __init__(self) -> None:
         self.known = 0
-        self.door = self.clients = self
+        self.proposer = self.clients = self
 
     def generation(self) -> int:
         return self.known
@@ -27,6 +27,6 @@ class JoiningReplica:
 
 
 async def test_token_from_a_joining_replica_exceeds_all_earlier_tokens() -> None:
-    call: Any = SimpleNamespace(path={"lock": "db"}, body=AcquireCall("s", 1))
+    call: Any = SimpleNamespace(path={"lock": "db"}, body=AcquireRequest("s", 1))
     services: Any = JoiningReplica()
-    assert (await Clients(services).acquire(call))["token"] == "3:70"
+    assert (await LockHandlers(services).acquire(call))["token"] == "3:70"

@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from scheduler.api.jobs import Jobs, JobsQuery
-from scheduler.api.nodes import Nodes
-from scheduler.api.services import PART
-from scheduler.api.status import Status
+from scheduler.api.jobs import JobHandlers, JobsQuery
+from scheduler.api.nodes import NodeHandlers
+from scheduler.api.services import CHUNK_ITEMS
+from scheduler.api.status import StatusHandler
 from scheduler.commands import StopJob
 from scheduler.lifecycle import JobState
 from scheduler.state import views
@@ -45,9 +45,11 @@ def _asked(work: Callable[[], Awaitable[dict[str, Any]]], between: Callable[[int
     return msgspec.json.decode(msgspec.json.encode(asyncio.run(main())))  # type: ignore[no-any-return]
 
 
-@pytest.mark.parametrize("ask", [lambda of, call: Nodes(of).ls(call), lambda of, call: Status(of).show(call)])
+@pytest.mark.parametrize(
+    "ask", [lambda of, call: NodeHandlers(of).ls(call), lambda of, call: StatusHandler(of).show(call)]
+)
 def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
-    names = [f"a{number:04}" for number in range(PARTS * PART)]
+    names = [f"a{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     turns: list[int] = []
     services = _services(World(*names))
     answer = _asked(lambda: ask(services, SimpleNamespace(query=None)), turns.append)
@@ -57,15 +59,15 @@ def test_listing_nodes_yields_to_other_tasks(ask: Callable[..., Any]) -> None:
 
 def test_job_removed_during_a_listing_is_omitted() -> None:
     world = World("a1")
-    names = [f"j{number:04}" for number in range(PARTS * PART)]
+    names = [f"j{number:04}" for number in range(PARTS * CHUNK_ITEMS)]
     for name in names:
         world.submit(job(name))
 
     def between(turn: int) -> None:
         if turn == 2:
-            world.state.books.jobs.remove(world.state.books.jobs.by_id[f"default/{names[-1]}"])
+            world.state.store.jobs.remove(world.state.store.jobs.by_id[f"default/{names[-1]}"])
 
-    jobs = Jobs(_services(world))
+    jobs = JobHandlers(_services(world))
     answer = _asked(lambda: jobs.ls(SimpleNamespace(query=JobsQuery())), between)  # type: ignore[arg-type]
     assert [each["job"] for each in answer["jobs"]] == [f"default/{name}" for name in names[:-1]]
 
@@ -86,7 +88,7 @@ def test_job_list_can_be_filtered(query: JobsQuery, names: list[str]) -> None:
         namespace, _, of = name.partition("/")
         world.submit(job(of, namespace=namespace))
     world.apply(StopJob("b", "web", "r", 0))
-    answer = _asked(lambda: Jobs(_services(world)).ls(SimpleNamespace(query=query)), lambda _: None)  # type: ignore[arg-type]
+    answer = _asked(lambda: JobHandlers(_services(world)).ls(SimpleNamespace(query=query)), lambda _: None)  # type: ignore[arg-type]
     assert [each["job"] for each in answer["jobs"]] == names
 
 

@@ -12,14 +12,16 @@ import pytest
 from scheduler import commands
 from scheduler import placing as placing_module
 from scheduler.engine import drafting, drafts
-from scheduler.engine.aside import LONG_QUEUE_JOBS, Aside
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.turn import Turn
-from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules
-from scheduler.placing import Placing
+from scheduler.engine.aside import LONG_QUEUE_JOBS, BlockedEvals
+from scheduler.engine.drafts import Planner
+from scheduler.engine.turn import NodePicker
+from scheduler.model import Gpus, LabelSelector, PodAffinityRules, PodAffinityTerm, ResolvedJob, PlacementRules
+from scheduler.placing import SchedulingService
 from tests.support.scheduler_world import BAD, GIB, World, job
 
-APART = Rules(neighbours=Neighbours(apart=(NeighbourTerm("zone", LabelSelector({"skerry/job": "web"})),)))
+APART = PlacementRules(
+    pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("zone", LabelSelector({"skerry/job": "web"})),))
+)
 
 
 @pytest.fixture
@@ -37,13 +39,13 @@ class Queue:
         self.world.apply(commands.SetNodeLabels("a1", {"zone": "a"}, (), 1))
         for each in jobs:
             self.world.submit(each)
-        self.drafter = Drafter(self.world.state)
+        self.planner = Planner(self.world.state)
 
     def rest(self, **options: Any) -> list[str]:
         """Place what fits; which jobs these were of."""
         placed = list[str]()
         for _ in range(1000):
-            made = self.drafter.draft(self.world.now_ms, limit=20, **options)
+            made = self.planner.plan(self.world.now_ms, limit=20, **options)
             if made.placements:
                 self.world.plan(*made.placements)
             elif not made.more:
@@ -102,9 +104,9 @@ def test_freed_gpu_unblocks_jobs() -> None:
     queue.world.register("a1", gpus=Gpus(1, "m"))
     for name in ("x", "y", "z"):
         queue.world.submit(job(name, cpu_millicores=0, memory_bytes=0, pids=0, gpu_thousandths=1000))
-    (first,) = queue.drafter.draft(queue.world.now_ms).placements
+    (first,) = queue.planner.plan(queue.world.now_ms).placements
     flying = {(first.allocation, first.attempt): first}
-    while queue.drafter.draft(queue.world.now_ms, in_flight=flying).more:
+    while queue.planner.plan(queue.world.now_ms, in_flight=flying).more:
         pass
     assert len(queue.rest()) == 1
 
@@ -143,7 +145,7 @@ def test_blocked_jobs_do_not_slow_down_others() -> None:
     assert queue.rest() == []
     queue.world.submit(job("small"))
     with patch.object(
-        queue.world.state.books.jobs.lines, "take_turn", wraps=queue.world.state.books.jobs.lines.take_turn
+        queue.world.state.store.jobs.queue, "next_job", wraps=queue.world.state.store.jobs.queue.next_job
     ) as turns:
         assert queue.rest() == ["small"]
     assert turns.call_count < 10
@@ -152,7 +154,7 @@ def test_blocked_jobs_do_not_slow_down_others() -> None:
 def test_equivalent_jobs_are_tried_as_one() -> None:
     """Room for one of them has one placed, and the others are not all looked at."""
     queue = Queue(*(job(f"x{number}", cpu_millicores=1000) for number in range(2 * LONG_QUEUE_JOBS)))
-    with patch.object(drafting, Turn.__name__, wraps=Turn) as tried:
+    with patch.object(drafting, NodePicker.__name__, wraps=NodePicker) as tried:
         (placed,) = queue.rest()
         queue.world.stop(placed)
         queue.world.ends(f"default/{placed}.0")
@@ -179,7 +181,7 @@ def test_changed_gang_is_requeued() -> None:
 
 def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
     """There may be tens of thousands, each of a kind of its own, and somebody asks with every applied entry."""
-    aside, looked = Aside(), 0
+    aside, looked = BlockedEvals(), 0
 
     class Kinds(OrderedDict[Any, Any]):
         def items(self) -> Any:
@@ -188,33 +190,36 @@ def test_blocked_jobs_are_not_scanned_without_a_relevant_change() -> None:
                 looked += 1
                 yield each
 
-    aside._kinds["full"] = Kinds()
+    aside._classes["full"] = Kinds()
     world = World()
     for number in range(100):
         world.submit(job(f"x{number}"))
-        aside.put(world.state.books.jobs.by_id[f"default/x{number}"], "full", number, "now")
-    assert aside.call_back("full", "now", 10) == []
+        aside.block(world.state.store.jobs.by_id[f"default/x{number}"], "full", number, "now")
+    assert aside.unblock("full", "now", 10) == []
     assert looked == 1
 
 
 def test_long_queue_skips_the_ownership_check_per_entry() -> None:
     world, none = World("a1"), cast(Any, None)
-    placing = Placing(
-        node="n1", consensus=none, door=none, state=world.state, roster=none, now_s=lambda: 0.0, wall_ms=lambda: 0,
+    placing = SchedulingService(
+        node="n1", consensus=none, proposer=none, state=world.state, health=none, now_s=lambda: 0.0, wall_ms=lambda: 0,
         log=none,
     )  # fmt: skip
     world.submit(job("x"))
     world.submit(job("y"))
-    with patch.object(placing_module, "LONG_QUEUE_JOBS", 1), patch.object(placing, "takes", side_effect=AssertionError):
+    with (
+        patch.object(placing_module, "LONG_QUEUE_JOBS", 1),
+        patch.object(placing, "is_responsible", side_effect=AssertionError),
+    ):
         placing.applied(world.state.index)
 
 
 def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity() -> None:
     world = World("a1")
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
 
     def placed() -> list[str]:
-        placements = drafter.draft(world.now_ms).placements
+        placements = planner.plan(world.now_ms).placements
         if placements:
             world.plan(*placements)
         return [each.allocation for each in placements]
@@ -223,23 +228,23 @@ def test_blocked_job_is_not_retried_per_placement_when_other_jobs_have_affinity(
     assert placed() == ["default/web.0"]
     world.submit(job("large", cpu_millicores=2000))
     assert placed() == []
-    tried = drafter.stuck["default/large"]
+    tried = planner.unschedulable["default/large"]
     world.submit(job("small"))
     assert (placed(), placed()) == (["default/small.0"], [])
-    assert drafter.stuck["default/large"] is tried
+    assert planner.unschedulable["default/large"] is tried
     world.ends("default/web.0", BAD)
     assert placed() == ["default/large.0"]
 
 
-@pytest.mark.parametrize("rules", [Rules(), APART], ids=["plain", "ruled"])
-def test_blocked_job_is_requeued_when_a_lower_priority_replaces_an_equal_one(rules: Rules) -> None:
+@pytest.mark.parametrize("rules", [PlacementRules(), APART], ids=["plain", "ruled"])
+def test_blocked_job_is_requeued_when_a_lower_priority_replaces_an_equal_one(rules: PlacementRules) -> None:
     world = World("a1", cpu=100)
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     world.submit(job("equal", kind="batch", priority=5))
     world.schedule()
     world.submit(job("low"))
     world.submit(job(priority=5, rules=rules))
-    assert not drafter.draft(world.now_ms).placements
+    assert not planner.plan(world.now_ms).placements
     world.ends("default/equal.0")
     index = world.plan(world.at("default/low.0", "a1")).index  # another replica was faster
-    assert [each.victims for each in drafter.draft(world.now_ms).placements] == [(("default/low.0", index),)]
+    assert [each.victims for each in planner.plan(world.now_ms).placements] == [(("default/low.0", index),)]

@@ -9,14 +9,14 @@ import pytest
 import structlog
 
 from raft.messages import COMMAND, CONFIGURATION, NOOP, Entry
-from scheduler.changelog import Changelog
+from scheduler.changelog import EventBroker
 from scheduler.commands import VERSION, RegisterNode, SetNodeState, SubmitJob, encode
 from scheduler.errors import CommandTooNew
 from scheduler.jobfile import resolve_object
-from scheduler.machine import Machine
+from scheduler.machine import RaftStateMachine
 from scheduler.model import Capacity
 from scheduler.outcomes import decode_result, encode_result
-from scheduler.state import State
+from scheduler.state import FSM
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
@@ -31,9 +31,9 @@ class Seen:
         self.events.append((kind, fields))
 
 
-def machine(state: State | None = None) -> tuple[Machine, Seen]:
+def machine(state: FSM | None = None) -> tuple[RaftStateMachine, Seen]:
     seen = Seen()
-    return Machine(state or State(), observer=seen, changelog=Changelog(), log=structlog.get_logger()), seen
+    return RaftStateMachine(state or FSM(), observer=seen, event_broker=EventBroker(), log=structlog.get_logger()), seen
 
 
 def entries(*datas: bytes | None) -> list[Entry]:
@@ -47,9 +47,9 @@ def test_each_entry_has_one_result_and_its_changes_are_traced_and_logged() -> No
     results = made.apply([*entries(None, REGISTER, SUBMIT), Entry(1, 4, CONFIGURATION, b"x")])
     assert [result is None for result in results] == [True, False, False, True]
     assert [kind for kind, _ in seen.events] == ["node", "job"]
-    told = [json.loads(line) for line in made.changelog.after(0, 10)[2].splitlines()]
+    told = [json.loads(line) for line in made.event_broker.after(0, 10)[2].splitlines()]
     assert told == json.loads(json.dumps([{"v": 1, "k": kind, **fields} for kind, fields in seen.events]))
-    assert (made.state.index, made.changelog.last_index, woken) == (4, 4, [4])
+    assert (made.state.index, made.event_broker.last_index, woken) == (4, 4, [4])
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x01\x92\x63\x00", b"x" * 1000])
@@ -69,7 +69,7 @@ def test_undecodable_entry_is_rejected_and_the_next_is_applied(data: bytes) -> N
 def test_exception_in_apply_is_traced_and_raised() -> None:
     """What it changed half must neither be served nor frozen."""
 
-    class Tripping(State):
+    class Tripping(FSM):
         def apply(self, index: int, term: int, data: bytes) -> Any:
             if data == CORDON:
                 raise ZeroDivisionError("bug")
@@ -104,10 +104,10 @@ def test_restore_continues_and_notifies_subscribers_of_the_gap() -> None:
     again.on_applied.append(woken.append)
     again.restore(3, 1, chunks)
     assert (again.state.digest(), woken, seen.events) == (made.state.digest(), [3], [])
-    assert (again.changelog.last_index, again.changelog.forgotten_index) == (3, 3)
+    assert (again.event_broker.last_index, again.event_broker.dropped_index) == (3, 3)
     assert again.state.changed_nodes(0) == ["a1"], "every session looks again at what its node shall run"
     assert again.apply([Entry(1, 4, COMMAND, CORDON)])[0] == made.apply([Entry(1, 4, COMMAND, CORDON)])[0]
-    assert again.changelog.after(3, 10)[:2] == (4, 1)
+    assert again.event_broker.after(3, 10)[:2] == (4, 1)
 
 
 def test_invalid_snapshot_is_rejected_without_changes() -> None:
@@ -116,7 +116,7 @@ def test_invalid_snapshot_is_rejected_without_changes() -> None:
     before = made.state.digest()
     with pytest.raises(ValueError, match=r"no state|cut short|too long"):
         made.restore(9, 1, [b"rubbish" * 100])
-    assert (made.state.digest(), made.changelog.last_index) == (before, 1)
+    assert (made.state.digest(), made.event_broker.last_index) == (before, 1)
 
 
 def test_forwarded_results_omit_their_changes() -> None:

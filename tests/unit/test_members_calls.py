@@ -26,9 +26,9 @@ class Replica:
         door = Proposals(
             node=node, consensus=stub, term=lambda: self.term, peers=peers, encode_result=bytes, decode_result=bytes
         )
-        self.members = Members(node=node, driver=stub, door=door, address=str, now_ns=lambda: 0)
+        self.members = Members(node=node, driver=stub, proposer=door, address=str, now_ns=lambda: 0)
 
-    async def hand_over(self, to: str | None = None) -> str:
+    async def transfer_leadership(self, to: str | None = None) -> str:
         self.handed_over += 1
         return to or "n2"
 
@@ -49,11 +49,11 @@ async def test_transfer_request_from_an_earlier_term_is_rejected() -> None:
     with pytest.raises(SkerryError):
         await Replica("n2", "n1", wire).members.transfer("n2")
     leading = Replica("n1", "n1", wire)
-    assert forwarding.decode_answer(await leading.members.serve(wire.kept[0])).result == b"n2"
+    assert forwarding.decode_response(await leading.members.serve(wire.kept[0])).result == b"n2"
     leading.term = 2
     late = await leading.members.serve(wire.kept[0])
     with pytest.raises(forwarding.RemoteError, match="from another term"):
-        forwarding.decode_answer(late)
+        forwarding.decode_response(late)
     assert leading.handed_over == 1
 
 

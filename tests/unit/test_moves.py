@@ -13,24 +13,34 @@ from hypothesis import strategies as st
 from cluster.metrics import Metrics
 from raft.errors import OutcomeUnknown
 from scheduler import commands, defragmenting
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.errors import NotUpgraded
 from scheduler.explain import explain
 from scheduler.measures import add_metrics
-from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, RestartPolicy, Rules, Update
-from scheduler.placing import Placing
+from scheduler.model import (
+    Gpus,
+    LabelSelector,
+    PodAffinityRules,
+    PodAffinityTerm,
+    RestartPolicy,
+    PlacementRules,
+    UpdatePolicy,
+)
+from scheduler.placing import SchedulingService
 from scheduler.proposals import Applied
-from scheduler.reserver import Reserver
-from scheduler.state import State
+from scheduler.reserver import ReservationController
+from scheduler.state import FSM
 from scheduler.state.moves import WINDOW_MS
 from scheduler.state.reserving import TURN_MS, WAITED_MS
-from scheduler.tally import Tally
-from scheduler.upgrading import Agreement
+from scheduler.tally import PlanStats
+from scheduler.upgrading import VersionGate
 from tests.support.scheduler_world import BAD, STOPPED, World, job
 from tests.support.state_views import whole
 
 SMALL, LARGE = "default/small.0", "default/large.0"
-APART = Rules(neighbours=Neighbours(apart=(NeighbourTerm("skerry/node", LabelSelector({"app": "db"})),)))
+APART = PlacementRules(
+    pod_affinity=PodAffinityRules(required_anti=(PodAffinityTerm("skerry/node", LabelSelector({"app": "db"})),))
+)
 
 
 class Cluster(World):
@@ -38,7 +48,7 @@ class Cluster(World):
 
     def __init__(self, *nodes: str, gpus: int = 1) -> None:
         super().__init__()
-        self.drafter = Drafter(self.state)
+        self.planner = Planner(self.state)
         self.apply(commands.SetProfile("", "fragmentation", 1))
         for node in nodes:
             self.register(node, gpus=Gpus(gpus))
@@ -59,7 +69,7 @@ class Cluster(World):
 
     def place(self) -> bool:
         """What is drafted is accepted, and runs."""
-        made = self.drafter.draft(self.now_ms).placements
+        made = self.planner.plan(self.now_ms).placements
         plan = self.plan(*made)
         assert not plan.refused
         for allocation, _, _ in plan.placed:
@@ -72,7 +82,7 @@ class Cluster(World):
         self.ends(move.moved.allocation, STOPPED)
         self.place()
         for each in (move.helped, move.moved):
-            assert (self.state_of(each.allocation), self.shown(each.allocation)["node"]) == ("running", each.node)
+            assert (self.state_of(each.allocation), self.formatted(each.allocation)["node"]) == ("running", each.node)
 
     def why(self, name: str, part: str = "reason") -> Any:
         return explain(self.state, f"default/{name}", self.now_ms)[part]
@@ -98,9 +108,9 @@ def test_a_service_moves_after_its_exit_without_a_failure_and_both_jobs_say_why(
     cluster.ends(SMALL, BAD)
     assert "capacity is reserved on b" in cluster.why("small")
     cluster.place()
-    assert [cluster.shown(each)["node"] for each in (LARGE, SMALL)] == ["a", "b"]
-    books = cluster.state.books
-    assert books.attempts.failures[books.find(SMALL, cluster.shown(SMALL)["epoch"])] == 0
+    assert [cluster.formatted(each)["node"] for each in (LARGE, SMALL)] == ["a", "b"]
+    store = cluster.state.store
+    assert store.attempts.failures[store.find(SMALL, cluster.formatted(SMALL)["epoch"])] == 0
     assert cluster.why("small", "replaced") == [moved | {"to": "b"}]
     assert LARGE not in cluster.why("small"), "it is said once"
 
@@ -118,14 +128,14 @@ async def test_only_a_move_that_was_made_counts_as_a_migration(fate: str, count:
         return Applied(index, 1, cluster.state.apply(index, 1, data).for_caller())
 
     metrics = Metrics()
-    placing: Placing = MagicMock()
-    placing.tally = Tally()
-    controller = Reserver(
+    placing: SchedulingService = MagicMock()
+    placing.stats = PlanStats()
+    controller = ReservationController(
         consensus=Mock(propose=propose), state=cluster.state, wall_ms=lambda: cluster.now_ms, log=Mock()
     )
     add_metrics(
         metrics, node="n1", driver=MagicMock(), state=cluster.state, sessions=MagicMock(), proposals=MagicMock(),
-        placing=placing, reserver=controller, wall_ms=lambda: cluster.now_ms,
+        scheduling=placing, reservations=controller, wall_ms=lambda: cluster.now_ms,
     )  # fmt: skip
     await controller._move(())
     assert metrics.registry.get_sample_value("skerry_migrations_total") == count
@@ -137,16 +147,16 @@ def test_target_is_reserved_while_the_old_attempt_stops_and_across_snapshots() -
     cluster.ask("rival", 500)
     assert not cluster.place()
     assert [each.code for each in cluster.plan(cluster.at("default/rival.0", "b")).refused] == ["no-gpu"]
-    flights = cluster.drafter.flights.moves
+    flights = cluster.planner.tracker.changes
     assert not cluster.place()
-    assert cluster.drafter.flights.moves == flights, "the booking lasts from one draft to the next"
-    copy = State()
+    assert cluster.planner.tracker.changes == flights, "the booking lasts from one draft to the next"
+    copy = FSM()
     copy.restore(cluster.state.index, 1, cluster.state.freeze().chunks())
     assert whole(copy) == whole(cluster.state)
-    assert not draft(copy, cluster.now_ms).placements
+    assert not make_plan(copy, cluster.now_ms).placements
     cluster.stop("small")
     cluster.place()
-    assert cluster.shown("default/rival.0")["node"] == "b"
+    assert cluster.formatted("default/rival.0")["node"] == "b"
 
 
 @pytest.mark.parametrize(
@@ -154,7 +164,7 @@ def test_target_is_reserved_while_the_old_attempt_stops_and_across_snapshots() -
     [
         {"kind": "batch"}, {"gang": True}, {"priority": 1}, {"profile": "binpack"}, {"available_min": 1},
         {"restart_policy": RestartPolicy.NEVER}, {"rules": APART}, {"node_selector": (("skerry/node", "a"),)},
-        {"update": Update(1, ready_ms=2 * WAITED_MS)},
+        {"update": UpdatePolicy(1, ready_ms=2 * WAITED_MS)},
     ],
     ids=lambda changes: next(iter(changes)),
 )  # fmt: skip
@@ -263,7 +273,7 @@ def test_later_searches_rotate_to_other_requests_and_nodes(monkeypatch: pytest.M
 def test_unused_migrations_stay_compatible_with_older_replicas() -> None:
     cluster = split()
     with pytest.raises(NotUpgraded):
-        Agreement("n1", lambda: {"n2": 8}).admitted(commands.encode(cluster.found()))
+        VersionGate("n1", lambda: {"n2": 8}).admit(commands.encode(cluster.found()))
     assert b"moves/rows" not in b"".join(cluster.state.freeze().chunks())
 
 
@@ -284,7 +294,7 @@ def test_each_migration_reduces_pending_allocations_so_migration_terminates(
     cluster.place()
 
     def waiting() -> set[str]:
-        return {each.allocation(ordinal) for each in cluster.state.books.jobs for ordinal in each.waiting.ready()}
+        return {each.allocation(ordinal) for each in cluster.state.store.jobs for ordinal in each.pending.ready()}
 
     while True:
         cluster.now_ms += WINDOW_MS

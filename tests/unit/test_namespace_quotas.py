@@ -9,8 +9,8 @@ import pytest
 from cluster.quantities import UnitError
 from scheduler import commands
 from scheduler.explain import explain
-from scheduler.quotas import parse_amount, spelled
-from scheduler.state import State
+from scheduler.quotas import parse_amount, format_amount
+from scheduler.state import FSM
 from scheduler.state.views import namespaces
 from tests.support.scheduler_world import GIB, MIB, World, job
 
@@ -58,7 +58,7 @@ def test_a_lower_quota_stops_nothing_and_keeps_new_work_waiting():
 
 def test_a_refusal_names_the_same_quota_after_a_snapshot():
     """Sessions remember answers, so replicas have to give the same one."""
-    world, copy = World("a1"), State()
+    world, copy = World("a1"), FSM()
     limited(world, cpu=100, allocations=1)
     frozen = world.state.freeze()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
@@ -118,7 +118,7 @@ def test_a_gang_is_checked_as_a_whole():
     result = world.plan(*(world.at(f"team/web.{n}", "a1") for n in range(3)))
     assert {refusal.code for refusal in result.refused} == {"gang-incomplete"}
     assert "over-quota" in result.refused[0].reason
-    assert world.state.books.namespaces.usage.names() == []
+    assert world.state.store.namespaces.usage.names() == []
 
 
 def test_job_over_quota_does_not_preempt():
@@ -134,7 +134,7 @@ def test_job_over_quota_does_not_preempt():
     stopped = next(name for name in ("default/low.0", "default/low.1") if world.state_of(name) == "stopping")
     world.ends(stopped)
     world.schedule()
-    assert world.state.books.jobs.by_id["team/high"].live == 0, "the quota was lowered while room was made"
+    assert world.state.store.jobs.by_id["team/high"].live == 0, "the quota was lowered while room was made"
     assert world.state_of(stopped) == "placed", "nobody is kept out for it"
 
 
@@ -142,10 +142,10 @@ def test_default_settings_are_not_stored_and_invalid_ones_are_rejected():
     world = World("a1")
     assert limited(world, cpu=100, weight=3).outcome == "set"
     assert limited(world, cpu=100).outcome == "unchanged"
-    assert [row.weight for row in world.state.books.namespaces.named] == [3]
+    assert [row.weight for row in world.state.store.namespaces.named] == [3]
     assert limited(world, wine=3).code == "bad-quota"
-    assert world.apply(commands.SetNamespace("team", {}, (), 1, 0, afresh=True)).outcome == "set"
-    assert len(world.state.books.namespaces.named) == 0
+    assert world.apply(commands.SetNamespace("team", {}, (), 1, 0, reset=True)).outcome == "set"
+    assert len(world.state.store.namespaces.named) == 0
 
 
 def test_namespaces_are_listed_with_quota_use_and_share():
@@ -153,7 +153,7 @@ def test_namespaces_are_listed_with_quota_use_and_share():
     world.submit(team(replicas=2, memory_bytes=256 * MIB))
     limited(world, memory=GIB, weight=2)
     world.schedule()
-    assert namespaces(world.state.books) == [
+    assert namespaces(world.state.store) == [
         {
             "namespace": "team", "weight": 2, "quota": {"memory": "1Gi"}, "share_percent": 50.0,
             "used": {"cpu": "200m", "memory": "512Mi", "pids": "20", "allocations": "2"},
@@ -167,7 +167,7 @@ def test_namespaces_are_listed_with_quota_use_and_share():
 )
 def test_amounts_round_trip(name, text, amount):
     assert parse_amount(name, text) == amount
-    assert spelled(name, amount) == text
+    assert format_amount(name, amount) == text
 
 
 @pytest.mark.parametrize(("name", "text"), [("cpus", "1"), ("cpu", "-1"), ("pids", "1.5"), ("allocations", "9" * 40)])

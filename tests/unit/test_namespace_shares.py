@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler import commands
-from scheduler.engine.drafts import Drafter
+from scheduler.engine.drafts import Planner
 from tests.support.scheduler_world import World, job
 
 
@@ -15,13 +15,13 @@ def weigh(world: World, namespace: str, weight: int) -> None:
 
 
 def live(world: World, namespace: str) -> int:
-    return sum(record.live for record in world.state.books.jobs if record.namespace == namespace)
+    return sum(record.live for record in world.state.store.jobs if record.namespace == namespace)
 
 
 def fill(world: World, limit: int) -> None:
     """Draft and apply until nothing is placed any more, `limit` placements at most at a time."""
-    drafter = Drafter(world.state)
-    while placements := drafter.draft(world.now_ms, limit=limit).placements:
+    planner = Planner(world.state)
+    while placements := planner.plan(world.now_ms, limit=limit).placements:
         assert world.plan(*placements).refused == ()
 
 
@@ -69,8 +69,8 @@ def test_namespace_with_the_lowest_weighted_share_is_served_first(weights, shape
         amounts = {"cpu_millicores": cpu * 20, "memory_bytes": memory * 20}
         world.submit(job("all", namespace=namespace, replicas=200, kind="batch", **amounts))
         each[namespace] = max(cpu, memory) * 20 / whole / weight
-    drafter = Drafter(world.state)
-    while not (drafted := drafter.draft(world.now_ms, limit=limit)).blocked:
+    planner = Planner(world.state)
+    while not (drafted := planner.plan(world.now_ms, limit=limit)).blocked:
         assert drafted.placements
         assert world.plan(*drafted.placements).refused == ()
         lowest = min(live(world, namespace) * by_weight for namespace, by_weight in each.items())

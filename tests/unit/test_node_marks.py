@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from cluster.quantities import UnitError
 from scheduler import commands
-from scheduler.api.nodes import LabelCall, Nodes, TaintCall, TaintRemove
-from scheduler.engine.drafts import draft
+from scheduler.api.nodes import LabelRequest, NodeHandlers, TaintRequest, TaintRemove
+from scheduler.engine.drafts import make_plan
 from scheduler.engine.marks import is_tolerated, tolerates
-from scheduler.errors import LabelReserved, RefusedByState
+from scheduler.errors import LabelReserved, CommandRejected
 from scheduler.evaluations import pending
 from scheduler.explain import explain
 from scheduler.model import DISK_PRESSURE, OUT_OF_SERVICE, Capacity, Taint, TaintEffect, Toleration
 from scheduler.state import NodeResult
-from scheduler.taints import parse_label, parse_taint, spelled
+from scheduler.taints import parse_label, parse_taint, format_taint
 from tests.support.scheduler_world import World, job
 
 NO, PREFER, EVICT = TaintEffect.NO_SCHEDULE, TaintEffect.PREFER_NO_SCHEDULE, TaintEffect.NO_EXECUTE
@@ -80,7 +80,7 @@ def test_node_selector_requires_all_labels() -> None:
     label(world, "a2", disk="ssd", zone="x")
     label(world, "a3", disk="ssd")
     world.submit(job(replicas=3, node_selector=(("disk", "ssd"), ("zone", "x"))))
-    assert {made.node for made in draft(world.state, world.now_ms).placements} == {"a2"}
+    assert {made.node for made in make_plan(world.state, world.now_ms).placements} == {"a2"}
 
 
 def test_numeric_tolerations_compare_taint_values() -> None:
@@ -88,7 +88,7 @@ def test_numeric_tolerations_compare_taint_values() -> None:
     taint(world, "a1", Taint("sla", "900", NO))
     taint(world, "a2", Taint("sla", "990", NO))
     world.submit(job(replicas=2, tolerations=(Toleration("sla", "Gt", "950"),)))
-    made = draft(world.state, world.now_ms).placements
+    made = make_plan(world.state, world.now_ms).placements
     assert [placement.node for placement in made] == ["a2", "a2"]
     assert [row["filter"] for row in explained(world)["nodes"]] == ["taints", None]
     taint(world, "a2", Taint("sla", "940", NO))
@@ -100,7 +100,7 @@ def test_numeric_tolerations_compare_taint_values() -> None:
 def test_a_node_can_be_selected_by_its_own_name() -> None:
     world = World("a1", "a2")
     world.submit(job(replicas=2, node_selector=(("skerry/node", "a2"),)))
-    assert {made.node for made in draft(world.state, world.now_ms).placements} == {"a2"}
+    assert {made.node for made in make_plan(world.state, world.now_ms).placements} == {"a2"}
 
 
 def test_a_taint_keeps_work_off_unless_it_is_tolerated() -> None:
@@ -109,7 +109,7 @@ def test_a_taint_keeps_work_off_unless_it_is_tolerated() -> None:
     world.submit(job(replicas=2))
     world.submit(job("db", replicas=1, tolerations=(Toleration("dedicated", "Equal", "db", "NoSchedule"),),
                      node_selector=(("skerry/node", "a1"),)))  # fmt: skip
-    made = {item.allocation: item.node for item in draft(world.state, world.now_ms).placements}
+    made = {item.allocation: item.node for item in make_plan(world.state, world.now_ms).placements}
     assert made == {"default/web.0": "a2", "default/web.1": "a2", "default/db.0": "a1"}
 
 
@@ -118,11 +118,11 @@ def test_a_preferred_taint_is_avoided_but_not_at_any_price() -> None:
     taint(world, "a1", Taint("old", "", PREFER))
     world.submit(job())
     world.schedule()
-    assert world.shown("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0")["node"] == "a2"
     world.cordon("a2")
     world.submit(job("api"))
     world.schedule()
-    assert world.shown("default/api.0")["node"] == "a1"
+    assert world.formatted("default/api.0")["node"] == "a1"
     parts = explained(world, "api")["scores"][0]["parts"]
     assert parts["untainted"] == 1 << 15
 
@@ -134,16 +134,16 @@ def test_no_execute_stops_what_does_not_tolerate_it_and_places_it_elsewhere_afte
     world.schedule()
     for name in ("web", "stays"):
         world.runs(f"default/{name}.0")
-    node = world.shown("default/web.0")["node"]
+    node = world.formatted("default/web.0")["node"]
     for one in ("a1", "a2"):
-        if one == node or world.shown("default/stays.0")["node"] == one:
+        if one == node or world.formatted("default/stays.0")["node"] == one:
             taint(world, one, Taint("gone", "", EVICT))
     assert (world.state_of("default/web.0"), world.state_of("default/stays.0")) == ("stopping", "running")
     assert world.schedule().placed == (), "capacity is free, and the attempt over, only when the node says so"
     taint(world, "a1", remove=(("gone", ""),)) if node == "a2" else taint(world, "a2", remove=(("gone", ""),))
     world.ends("default/web.0")
     world.schedule()
-    moved = world.shown("default/web.0")
+    moved = world.formatted("default/web.0")
     assert (moved["attempt"], moved["node"] != node) == (2, True)
 
 
@@ -161,7 +161,7 @@ def test_out_of_service_taint_replaces_allocations_of_a_lost_node() -> None:
     assert world.schedule().placed == ()
     assert taint(world, "a1", off).outcome == "tainted"
     assert [name for name, _, _ in world.schedule().placed] == ["default/web.0"]
-    assert world.shown("default/web.0")["node"] == "a2"
+    assert world.formatted("default/web.0")["node"] == "a2"
     world.register("a1")
     _, stops = world.state.desired_for("a1")
     assert [stop.allocation for stop in stops] == ["default/web.0"], "should it run there all the same"
@@ -184,7 +184,7 @@ def test_other_taints_do_not_end_attempts_on_a_lost_node(lost_first: bool) -> No
 def test_label_or_taint_change_bumps_the_generation_and_rejects_old_plans() -> None:
     world = World("a1")
     world.submit(job())
-    old = draft(world.state, world.now_ms)
+    old = make_plan(world.state, world.now_ms)
     assert taint(world, "a1", DB).generation == 2
     assert taint(world, "a1", DB).outcome == "unchanged"
     assert world.plan(*old.placements).refused[0].code == "node-changed"
@@ -288,16 +288,16 @@ def test_a_higher_priority_is_placed_first_and_the_explanation_says_so() -> None
     assert "with priority 0, after 2 of higher priority" in reason
     assert explained(world, "lowest")["reason"].count("after 4 of higher priority") == 1
     assert "higher priority" not in explained(world, "high")["reason"]
-    made = [item.allocation for item in draft(world.state, world.now_ms).placements]
+    made = [item.allocation for item in make_plan(world.state, world.now_ms).placements]
     assert made == ["default/high.0", "default/high.1", "default/low.0"]
-    assert draft(world.state, world.now_ms, limit=1).more
+    assert make_plan(world.state, world.now_ms, limit=1).more
 
 
 def test_a_blocked_job_of_high_priority_does_not_block_those_below() -> None:
     world = World("a1", cpu=1000)
     world.submit(job("huge", cpu_millicores=5000, priority=100))
     world.submit(job("small"))
-    assert [item.allocation for item in draft(world.state, world.now_ms).placements] == ["default/small.0"]
+    assert [item.allocation for item in make_plan(world.state, world.now_ms).placements] == ["default/small.0"]
 
 
 def test_a_new_priority_alone_restarts_nothing() -> None:
@@ -312,7 +312,7 @@ def test_a_new_priority_alone_restarts_nothing() -> None:
 
 def test_taints_and_labels_round_trip() -> None:
     for text in ("dedicated=db:NoSchedule", "gone:NoExecute", "example.org/x=1:PreferNoSchedule"):
-        assert spelled(parse_taint(text)) == text
+        assert format_taint(parse_taint(text)) == text
     assert parse_label("disk=ssd") == ("disk", "ssd")
     for bad in ("", "x", "x=y", "x:Never", "=v:NoSchedule", "x=a b:NoSchedule", "x/y/z:NoSchedule", "-x:NoSchedule"):
         with pytest.raises(UnitError):
@@ -324,16 +324,16 @@ def test_taints_and_labels_round_trip() -> None:
 
 @pytest.mark.parametrize("key", ["skerry/pool", "skerry/gpu"])
 async def test_setting_a_reserved_label_is_rejected(key: str) -> None:
-    call: Any = SimpleNamespace(path={"node": "a1"}, body=LabelCall({"zone": "a", key: "x"}), query=None)
+    call: Any = SimpleNamespace(path={"node": "a1"}, body=LabelRequest({"zone": "a", key: "x"}), query=None)
     with pytest.raises(LabelReserved, match=key):
-        await Nodes(Mock()).label(call)
+        await NodeHandlers(Mock()).label(call)
 
 
 async def test_removing_an_agent_taint_explains_how_to_clear_it() -> None:
-    refusal = RefusedByState("bad-node-mark", "it comes from the agent's configuration", "use agent.taints instead")
+    refusal = CommandRejected("bad-node-mark", "it comes from the agent's configuration", "use agent.taints instead")
     services = Mock(change=AsyncMock(side_effect=refusal))
     for key, hint in ((DISK_PRESSURE, "free disk space on a1"), ("dedicated", "agent.taints")):
-        call: Any = SimpleNamespace(path={"node": "a1"}, body=TaintCall(remove=(TaintRemove(key),)), query=None)
-        with pytest.raises(RefusedByState) as refused:
-            await Nodes(services).taint(call)
+        call: Any = SimpleNamespace(path={"node": "a1"}, body=TaintRequest(remove=(TaintRemove(key),)), query=None)
+        with pytest.raises(CommandRejected) as refused:
+            await NodeHandlers(services).taint(call)
         assert hint in refused.value.hint

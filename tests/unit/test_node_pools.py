@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from cluster.quantities import UnitError
 from scheduler import commands
 from scheduler.dimensions import RESOURCES, vector
-from scheduler.explain import could_ever_fit, explain
-from scheduler.model import Capacity, LabelSelector, Rules, SpreadConstraint
+from scheduler.explain import check_feasible, explain
+from scheduler.model import Capacity, LabelSelector, PlacementRules, SpreadConstraint
 from scheduler.overcommit import Overcommit, format_factor, parse_factor
 from scheduler.state.pools import POOLS_MAX
 from tests.support.scheduler_world import MIB, World, job
@@ -83,7 +83,7 @@ class Model:
         made = self.world.schedule()
         assert made.refused == (), "apply knows what the draft knew"
         for name, _, _ in made.placed:
-            job, node = name.partition("/")[2].rpartition(".")[0], self.world.shown(name)["node"]
+            job, node = name.partition("/")[2].rpartition(".")[0], self.world.formatted(name)["node"]
             assert self.fits(node, job), f"{job} was placed on {node}"
             self.on[node].append(job)
         for name in self.asked:
@@ -164,20 +164,20 @@ def test_a_job_goes_to_the_pool_it_names_and_to_the_default_one_otherwise() -> N
 
 def test_job_may_wait_for_an_empty_pool_but_not_an_unknown_one() -> None:
     world = pooled(a1="default")
-    misfit = could_ever_fit(world.state, job(pool="bacth"))
+    misfit = check_feasible(world.state, job(pool="bacth"))
     assert misfit is not None
     assert "move the job to pool default" in misfit["nearest"]["change"]
     world.overcommit("batch")
-    assert could_ever_fit(world.state, job(pool="batch")) is None
+    assert check_feasible(world.state, job(pool="batch")) is None
     world.apply(commands.RemovePool("batch", 0))
-    assert could_ever_fit(world.state, job(pool="batch")) is not None
+    assert check_feasible(world.state, job(pool="batch")) is not None
 
 
 def test_spreading_looks_at_the_nodes_of_the_jobs_own_pool() -> None:
     """Else the node of another pool, where nothing of it can be, would keep it from filling its own."""
     world = pooled(a1="default", b1="batch")
     evenly = SpreadConstraint("skerry/node", label_selector=LabelSelector({"skerry/job": "web"}))
-    world.submit(job(replicas=3, rules=Rules(spread=(evenly,))))
+    world.submit(job(replicas=3, rules=PlacementRules(spread=(evenly,))))
     world.schedule()
     assert on(world) == ["a1"] * 3
 
@@ -247,4 +247,4 @@ def test_pools_are_bounded_in_number() -> None:
     assert world.overcommit("one-more").code == "too-many-pools"
     assert world.overcommit("p0", memory=150).outcome == "unchanged"
     assert world.overcommit("p0", cpu=150).outcome == "set"
-    assert world.state.books.pools.overcommit("p0") == Overcommit(150, 150)
+    assert world.state.store.pools.overcommit("p0") == Overcommit(150, 150)

@@ -10,7 +10,7 @@ import pytest
 from cluster.errors import PeerUnreachable
 from raft.errors import SkerryError
 from scheduler.errors import NodeUnreachable
-from scheduler.output import OutputReader
+from scheduler.output import LogReader
 from scheduler.session import LogLine, LogsReply
 
 
@@ -45,7 +45,7 @@ class Held(dict[str, Session]):
 
 class Wire:
     def __init__(self) -> None:
-        self.readers: dict[str, OutputReader] = {}
+        self.readers: dict[str, LogReader] = {}
 
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         if to not in self.readers:
@@ -53,11 +53,11 @@ class Wire:
         return await self.readers[to].serve(body)
 
 
-def replicas(**held: dict[str, Session]) -> tuple[dict[str, OutputReader], Wire]:
+def replicas(**held: dict[str, Session]) -> tuple[dict[str, LogReader], Wire]:
     wire = Wire()
     for name, sessions in held.items():
         others = [other for other in held if other != name]
-        wire.readers[name] = OutputReader(others=lambda others=others: others, held=Held(sessions), peers=wire)
+        wire.readers[name] = LogReader(others=lambda others=others: others, sessions=Held(sessions), peers=wire)
     return wire.readers, wire
 
 
@@ -65,7 +65,7 @@ def line(t: float, text: str) -> LogLine:
     return LogLine(t, "stdout", text)
 
 
-async def read(reader: OutputReader, nodes: dict[str, str], **options: Any) -> Any:
+async def read(reader: LogReader, nodes: dict[str, str], **options: Any) -> Any:
     return await reader.read(nodes, options.pop("cursors", {}), **({"lines_max": 100, "wait_ms": 0} | options))
 
 

@@ -9,9 +9,9 @@ import structlog
 
 from raft.errors import NotLeader
 from scheduler import commands
-from scheduler.placing import Placing
+from scheduler.placing import SchedulingService
 from scheduler.proposals import Applied
-from scheduler.shards import DEAD_S, FIRST_S, Liveness, OwnerKeeper
+from scheduler.shards import DEAD_S, FIRST_ASSIGNMENT_S, Liveness, ShardController
 from tests.support.scheduler_world import World, job
 from tests.support.virtual_loop import run_virtually
 
@@ -27,9 +27,9 @@ class Bench:
         self.live: list[tuple[str, ...] | None] = []
         self.refuse = False
         self.leader: str | None = "n1"
-        self.keeper = OwnerKeeper(
+        self.keeper = ShardController(
             node="n1", consensus=self, state=self.world.state, members=lambda: ALL,  # type: ignore[arg-type]
-            following=lambda: self.following, count_live=self.live.append, now_s=self.now_s,
+            following=lambda: self.following, on_live=self.live.append, now_s=self.now_s,
             wall_ms=lambda: int(self.now_s() * 1000), log=structlog.get_logger(),
         )  # fmt: skip
 
@@ -44,7 +44,7 @@ class Bench:
 
     @property
     def owners(self) -> tuple[str, ...]:
-        return self.world.state.books.shards.owners
+        return self.world.state.store.shards.owners
 
 
 def test_owner_is_dead_after_exactly_one_second_unseen() -> None:
@@ -58,7 +58,7 @@ def test_the_first_owners_wait_for_replicas_that_still_start() -> None:
     async def main() -> None:
         bench = Bench()
         task = asyncio.create_task(bench.keeper.run())
-        await asyncio.sleep(FIRST_S / 2)
+        await asyncio.sleep(FIRST_ASSIGNMENT_S / 2)
         assert bench.owners == ()
         bench.following = ["n2", "n3"]
         await asyncio.sleep(0.2)
@@ -75,7 +75,7 @@ def test_first_assignment_omits_replicas_that_never_start() -> None:
         bench = Bench()
         bench.following = ["n3"]
         task = asyncio.create_task(bench.keeper.run())
-        await asyncio.sleep(FIRST_S + 0.2)
+        await asyncio.sleep(FIRST_ASSIGNMENT_S + 0.2)
         assert bench.owners == ("n1", "n3")
         bench.following = ["n2", "n3"]
         await asyncio.sleep(0.2)
@@ -105,17 +105,17 @@ def test_leader_schedules_a_dead_owners_jobs_until_its_shards_move() -> None:
     async def main() -> None:
         bench = Bench()
         stub: Any = bench
-        placing = Placing(
-            node="n1", consensus=stub, door=stub, state=bench.world.state, roster=stub, now_s=bench.now_s,
+        placing = SchedulingService(
+            node="n1", consensus=stub, proposer=stub, state=bench.world.state, health=stub, now_s=bench.now_s,
             wall_ms=lambda: 0, log=structlog.get_logger(),
         )  # fmt: skip
         jobs = [f"default/j{number}" for number in range(60)]
         for name in jobs:
             bench.world.submit(job(name.partition("/")[2]))
-        placing.count_live(("n1",))
-        assert all(placing.takes(name) for name in jobs), "nobody owns them yet"
+        placing.set_live_replicas(("n1",))
+        assert all(placing.is_responsible(name) for name in jobs), "nobody owns them yet"
         bench.world.apply(commands.SetOwners(1, ALL, "n1", "", 0))
-        shards = bench.world.state.books.shards
+        shards = bench.world.state.store.shards
         by_owner = {owner: {name for name in jobs if shards.owner(name) == owner} for owner in ALL}
         assert all(by_owner.values())
         for live, wanted in (
@@ -123,7 +123,7 @@ def test_leader_schedules_a_dead_owners_jobs_until_its_shards_move() -> None:
             (ALL, by_owner["n1"]),
             (("n1", "n3"), by_owner["n1"] | by_owner["n2"]),
         ):
-            placing.count_live(live)
-            assert {name for name in jobs if placing.takes(name)} == wanted
+            placing.set_live_replicas(live)
+            assert {name for name in jobs if placing.is_responsible(name)} == wanted
 
     run_virtually(main())

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from scheduler.pace import Pace
+from scheduler.pace import Throttle
 from tests.support.virtual_loop import run_virtually
 
 
 async def _story() -> None:
-    pace, passed = Pace(1.0), []
+    pace, passed = Throttle(1.0), []
 
     async def come(at_s: float) -> None:
         await asyncio.sleep(at_s)

@@ -7,17 +7,21 @@ from typing import Any
 
 import pytest
 
-from chaos.breaks import BREAKS, place_of
-from scheduler.engine.drafts import Drafter
+from chaos.breaks import MUTATIONS, resolve_target
+from scheduler.engine.drafts import Planner
 from scheduler.explain import why_not_placed
-from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, RestartPolicy, Rules
-from scheduler.state import State
+from scheduler.model import Gpus, LabelSelector, PodAffinityRules, PodAffinityTerm, RestartPolicy, PlacementRules
+from scheduler.state import FSM
 from scheduler.state.failures import FAILURE_TTL_MS
-from scheduler.state.reserving import due
+from scheduler.state.reserving import reservation_due
 from tests.support.scheduler_world import BAD, STOPPED, job
 from tests.unit.test_checkers_on_state import Told
 
-APART = Rules(neighbours=Neighbours(apart=(NeighbourTerm("skerry/node", LabelSelector({"skerry/job": "gang"})),)))
+APART = PlacementRules(
+    pod_affinity=PodAffinityRules(
+        required_anti=(PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "gang"})),)
+    )
+)
 
 
 class Cluster(Told):
@@ -28,10 +32,10 @@ class Cluster(Told):
         for number in range(nodes):
             self.register(f"a{number + 1}", cpu=1000, gpus=Gpus(1, "t4"))
         self.fails = fails
-        self.drafter = Drafter(self.state)
+        self.planner = Planner(self.state)
 
     def allocations(self, state: str, name: str = "") -> list[dict[str, Any]]:
-        jobs = [self.state.job(each.id) for each in self.state.books.jobs if each.name.startswith(name)]
+        jobs = [self.state.job(each.id) for each in self.state.store.jobs if each.name.startswith(name)]
         return [item for each in jobs for item in each["allocations"] if item["state"] == state]
 
     def run(self, seconds: int) -> None:
@@ -42,17 +46,17 @@ class Cluster(Told):
                 self.ends(item["id"], STOPPED)
             for item in self.allocations("running", "short") if self.now_ms % 3000 == 0 else ():
                 self.ends(item["id"])
-            if self.now_ms % 5000 == 0 and (command := due(self.state.books, self.now_ms)):
+            if self.now_ms % 5000 == 0 and (command := reservation_due(self.state.store, self.now_ms)):
                 self.apply(command)
-            while placements := self.drafter.draft(self.now_ms).placements:
+            while placements := self.planner.plan(self.now_ms).placements:
                 assert self.plan(*placements).refused == ()
                 for item in self.allocations("placed"):
                     self.ends(item["id"], BAD) if self.fails(item) else self.runs(item["id"])
 
     def restart(self) -> None:
-        old, self.state = self.state, State()
+        old, self.state = self.state, FSM()
         self.state.restore(old.index, old.term, old.freeze().chunks())
-        self.drafter = Drafter(self.state)
+        self.planner = Planner(self.state)
 
 
 def on_a1(item: dict[str, Any]) -> bool:
@@ -85,7 +89,7 @@ def test_broken_node_does_not_use_up_retries_and_recovers_in_time(jobs: int, rep
     for number in range(jobs):
         cluster.submit(job(f"short{number}", kind="batch", replicas=replicas, cpu_millicores=500, backoff_limit=2))
     cluster.run(8)
-    assert any("failing on a1" in why_not_placed(cluster.state, each.id, 0) for each in cluster.state.books.jobs)
+    assert any("failing on a1" in why_not_placed(cluster.state, each.id, 0) for each in cluster.state.store.jobs)
     cluster.run(30)
     assert len(cluster.allocations("complete")) == 24
     cluster.restart()
@@ -99,7 +103,7 @@ def test_broken_node_does_not_use_up_retries_and_recovers_in_time(jobs: int, rep
     assert cluster.state.suspect_nodes() == []
     cluster.submit(job("late"))
     cluster.run(1)
-    assert on_a1(cluster.shown("default/late.0"))
+    assert on_a1(cluster.formatted("default/late.0"))
 
 
 def test_job_that_fails_everywhere_fails_and_blames_no_node() -> None:
@@ -133,7 +137,7 @@ def test_gang_member_keeps_its_capacity_through_long_backoffs(need: dict[str, An
 def test_stale_plan_does_not_release_held_capacity() -> None:
     cluster = running_gang()
     cluster.submit(job("filler", cpu_millicores=1000))
-    node = cluster.shown("default/gang.0")["node"]
+    node = cluster.formatted("default/gang.0")["node"]
     cluster.ends("default/gang.0", BAD)
     cluster.ends("default/gang.1", BAD)
     assert cluster.plan(cluster.at("default/gang.0", node)).refused
@@ -150,8 +154,8 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
     assert len(cluster.allocations("running", "gang")) == 2
     cluster.run(10)
     assert cluster.allocations("running", "gang") == []
-    reserved = cluster.state.books.reservations.standing()
-    assert reserved is None or len(reserved[1].seats) == 3
+    reserved = cluster.state.store.reservations.active()
+    assert reserved is None or len(reserved[1].nodes_reserved) == 3
     cluster.stop("urgent")
     cluster.run(2)
     assert len(cluster.allocations("running", "gang")) == 3
@@ -161,10 +165,10 @@ def test_preempted_gang_is_requeued_and_returns_together(kind: str, keeps_s: int
 @pytest.mark.parametrize(("nodes", "running"), [(3, 0), (4, 3)])
 def test_gang_replaces_a_member_on_a_lost_node_or_is_requeued(nodes: int, running: int, policy: str) -> None:
     cluster = running_gang(nodes, on_disconnect=policy)
-    cluster.lose(cluster.shown("default/gang.0")["node"])
+    cluster.lose(cluster.formatted("default/gang.0")["node"])
     cluster.run(15)
     assert len(cluster.allocations("running")) == running
-    assert cluster.shown("default/gang.1")["attempt"] == 1
+    assert cluster.formatted("default/gang.1")["attempt"] == 1
 
 
 def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -> None:
@@ -172,7 +176,7 @@ def test_gang_keeps_its_disruption_budget_and_reserves_no_node_that_it_fills() -
     cluster.submit(job("urgent", cpu_millicores=1000, priority=9))
     cluster.run(70)
     assert len(cluster.allocations("running", "gang")) == 2
-    assert cluster.state.books.reservations.standing() is None
+    assert cluster.state.store.reservations.active() is None
 
 
 @pytest.mark.parametrize("changes", [{"backoff_limit": 0}, {"restart_policy": RestartPolicy.NEVER}])
@@ -191,8 +195,8 @@ def test_gang_fails_as_a_whole_when_a_member_fails_permanently(changes: dict[str
 @pytest.mark.parametrize("mutated", [False, True])
 def test_checker_finds_a_requeued_gang_that_restarts_piecemeal(mutated: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if mutated:
-        mutation = BREAKS["gang-restarts-piecemeal"]
-        monkeypatch.setattr(*place_of(mutation), mutation.replacement)
+        mutation = MUTATIONS["gang-restarts-piecemeal"]
+        monkeypatch.setattr(*resolve_target(mutation), mutation.replacement)
     cluster = running_gang(on_disconnect="stop")
     cluster.lose("a1")
     cluster.run(9)

@@ -11,9 +11,9 @@ import structlog
 
 from raft.errors import NotLeader, OutcomeUnknown
 from scheduler.commands import Placement, Plan
-from scheduler.placer import DECISIONS, PLACEMENTS_MAX, Backoffs, Key, Placer
+from scheduler.placer import DECISIONS, PLACEMENTS_MAX, Backoffs, Key, Worker
 from scheduler.proposals import Applied
-from scheduler.state.results import PlanResult, Refusal
+from scheduler.state.results import PlanResult, RejectedPlacement
 
 
 class Draft:
@@ -32,7 +32,7 @@ class Engine:
         self.placed: set[Key] = set()
         self.limit_max = 256
 
-    def draft(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Draft:
+    def plan(self, *, limit: int, in_flight: Mapping[Key, Placement], skip: frozenset[Key]) -> Draft:
         keys = sorted(self.waiting - set(in_flight) - skip)[: min(limit, self.limit_max)]
         return Draft([Placement(name, attempt, 1, "a1", 1) for name, attempt in keys], more=len(keys) == limit)
 
@@ -65,7 +65,7 @@ class Log:
         refused = []
         for p in plan.placements:
             if p.allocation in refuse:
-                refused.append(Refusal(p.allocation, p.attempt, p.node, "cpu", "taken"))
+                refused.append(RejectedPlacement(p.allocation, p.attempt, p.node, "cpu", "taken"))
             else:
                 self.engine.waiting.discard((p.allocation, p.attempt))
                 self.engine.placed.add((p.allocation, p.attempt))
@@ -82,8 +82,8 @@ def clock() -> Clock:
     return Clock()
 
 
-def placer_for(engine: Engine, log: Log, clock: Clock) -> Placer:
-    return Placer(
+def placer_for(engine: Engine, log: Log, clock: Clock) -> Worker:
+    return Worker(
         node="n1",
         engine=engine,
         propose=log.propose,
@@ -94,7 +94,7 @@ def placer_for(engine: Engine, log: Log, clock: Clock) -> Placer:
 
 
 class Running:
-    def __init__(self, placer: Placer) -> None:
+    def __init__(self, placer: Worker) -> None:
         self.placer = placer
         self.task = asyncio.create_task(placer.run())
 
@@ -103,7 +103,7 @@ class Running:
 async def start() -> AsyncIterator[Any]:
     started: list[Running] = []
 
-    def begin(placer: Placer) -> Running:
+    def begin(placer: Worker) -> Running:
         started.append(Running(placer))
         return started[-1]
 
@@ -190,13 +190,13 @@ async def test_plan_with_unknown_outcome_is_not_repeated_while_it_may_be_applied
 async def test_plan_is_built_in_short_steps_and_is_bounded(start: Any, clock: Clock) -> None:
     engine = Engine(*(f"d/a.{i:04}" for i in range(1000)))
     log, looks = Log(engine), []
-    drafted = engine.draft
+    drafted = engine.plan
 
     def counted(**options: Any) -> Draft:
         looks.append(options["limit"])
         return drafted(**options)
 
-    engine.draft = counted  # type: ignore[method-assign]
+    engine.plan = counted  # type: ignore[method-assign]
     start(placer_for(engine, log, clock))
     plan, future = await log.next()
     assert PLACEMENTS_MAX <= len(plan.placements) < PLACEMENTS_MAX + DECISIONS
@@ -208,7 +208,7 @@ async def test_plan_is_built_in_short_steps_and_is_bounded(start: Any, clock: Cl
 def test_backoffs_double_up_to_thirty_seconds() -> None:
     backoffs = Backoffs()
     key = ("d/a.0", 1)
-    pauses = [backoffs.refused(key, 0.0) for _ in range(10)]
+    pauses = [backoffs.rejected(key, 0.0) for _ in range(10)]
     assert pauses == [0, 0, 1, 2, 4, 8, 16, 30, 30, 30]
     assert backoffs.waiting(29.0) == {key}
     assert backoffs.waiting(31.0) == frozenset()
@@ -218,12 +218,12 @@ def test_backoffs_double_up_to_thirty_seconds() -> None:
 
 async def test_found_placements_are_not_delayed_by_a_long_unschedulable_queue(start: Any, clock: Clock) -> None:
     engine = Engine("d/a.0")
-    log, drafted = Log(engine), engine.draft
+    log, drafted = Log(engine), engine.plan
 
     def draft(**options: Any) -> Draft:
         return Draft(drafted(**options).placements, more=log.plans.empty())  # there is always more to look at
 
-    engine.draft = draft  # type: ignore[method-assign]
+    engine.plan = draft  # type: ignore[method-assign]
     start(placer_for(engine, log, clock))
     plan, future = await log.next()
     assert names(plan) == ["d/a.0"]

@@ -6,10 +6,10 @@ import pytest
 
 from raft.errors import OutcomeUnknown
 from scheduler.commands import Placement, Plan, encode
-from scheduler.measures import of_cluster, of_placing
+from scheduler.measures import cluster_metrics, plan_metrics
 from scheduler.model import Gpus
 from scheduler.proposals import Applied
-from scheduler.tally import Tally
+from scheduler.tally import PlanStats
 from tests.support.scheduler_world import World, job
 from tests.support.shard_cluster import ShardCluster
 
@@ -17,14 +17,14 @@ from tests.support.shard_cluster import ShardCluster
 class Counted(World):
     def __init__(self, *nodes: str) -> None:
         super().__init__(*nodes)
-        self.tally = Tally()
+        self.tally = PlanStats()
 
     def propose(self, *placements: Placement) -> None:
         plan = Plan(placements, "n1", "test", self.now_ms)
-        self.tally.applied(self.state.books, plan, self.apply(plan).for_caller(), self.now_ms)
+        self.tally.applied(self.state.store, plan, self.apply(plan).for_caller(), self.now_ms)
 
     def read(self, name: str) -> dict[str, float]:
-        families = [*of_placing(self.tally, self.now_ms / 1000), *of_cluster(self.state.books)]
+        families = [*plan_metrics(self.tally, self.now_ms / 1000), *cluster_metrics(self.state.store)]
         samples = [sample for each in families for sample in each.samples if sample.name == f"skerry_{name}"]
         return {"".join(sample.labels.values()): sample.value for sample in samples}
 
@@ -98,13 +98,13 @@ async def test_a_replica_counts_its_plans_and_those_that_fail(monkeypatch: pytes
     plan = Plan((Placement("default/web.0", 1, 1, cluster.nodes[0], 1),), "n1", "test", 1)
 
     async def commit(plan: Plan, timeout_s: float) -> Applied:
-        if replica.placing.tally.outcomes["placed"]:
+        if replica.scheduling.stats.outcomes["placed"]:
             raise OutcomeUnknown("the leader is gone")
         cluster.append(encode(plan))
         return Applied(len(cluster.entries), 1, cluster.results[-1])
 
-    monkeypatch.setattr(replica.placing, "_commit", commit)
-    await replica.placing._propose(plan, 1)
+    monkeypatch.setattr(replica.scheduling, "_commit", commit)
+    await replica.scheduling._propose(plan, 1)
     with pytest.raises(OutcomeUnknown):
-        await replica.placing._propose(plan, 1)
-    assert replica.placing.tally.outcomes == {"placed": 1, "spare": 0, "nominated": 0, "refused": 0, "error": 1}
+        await replica.scheduling._propose(plan, 1)
+    assert replica.scheduling.stats.outcomes == {"placed": 1, "spare": 0, "nominated": 0, "refused": 0, "error": 1}

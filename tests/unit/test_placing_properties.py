@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import SetNodeLabels
-from scheduler.engine.drafts import draft
-from scheduler.model import LabelSelector, Rules, SpreadConstraint, Update
-from scheduler.state.rolling import due
+from scheduler.engine.drafts import make_plan
+from scheduler.model import LabelSelector, PlacementRules, SpreadConstraint, UpdatePolicy
+from scheduler.state.rolling import rollout_due
 from tests.support.scheduler_world import STOPPED, World, job
 
 
@@ -29,13 +29,13 @@ def test_concurrent_planners_respect_max_skew_and_place_all_that_it_allows(
         world.register(f"{zone}{number}", cpu=100 * size)
         world.apply(SetNodeLabels(f"{zone}{number}", {"zone": zone}, (), world.now_ms))
         room[zone] += size
-    rules = Rules(spread=(SpreadConstraint("zone", skew, label_selector=LabelSelector()),))
+    rules = PlacementRules(spread=(SpreadConstraint("zone", skew, label_selector=LabelSelector()),))
     names = [world.submit(job(name, replicas=replicas, rules=rules)).job for name in ("one", "two")]
     counts = dict.fromkeys(room, 0)
     for _ in range(2 * replicas):
-        for plan in [draft(world.state, world.now_ms, limit=limit, takes=name.__eq__) for name in names]:
+        for plan in [make_plan(world.state, world.now_ms, limit=limit, takes=name.__eq__) for name in names]:
             for allocation, _, _ in world.plan(*plan.placements).placed:
-                counts[world.shown(allocation)["node"][0]] += 1
+                counts[world.formatted(allocation)["node"][0]] += 1
                 assert max(counts.values()) - min(counts.values()) <= skew
     most = sum(min(size, min(room.values()) + skew) for size in room.values())
     assert sum(counts.values()) == min(2 * replicas, most)
@@ -47,14 +47,14 @@ def test_drain_empties_only_its_nodes_and_keeps_enough_available(
     replicas: int, away: int, drained: list[str], data: st.DataObject
 ) -> None:
     world, needed = World("a1", "a2", "a3"), data.draw(st.integers(0, replicas - 1))
-    world.submit(job(replicas=replicas, update=Update(unavailable_max=away), available_min=needed))
-    homes = {name: world.shown(name)["node"] for name, _, _ in world.schedule().placed}
+    world.submit(job(replicas=replicas, update=UpdatePolicy(unavailable_max=away), available_min=needed))
+    homes = {name: world.formatted(name)["node"] for name, _, _ in world.schedule().placed}
     for name in homes:
         world.runs(name)
     for node in drained:
         world.cordon(node, "draining")
     for _ in range(2 * replicas):
-        if step := due(world.state.books, world.now_ms)[0]:
+        if step := rollout_due(world.state.store, world.now_ms)[0]:
             world.apply(step)
         world.schedule()
         moving = [name for name in homes if world.state_of(name) != "running"]
@@ -66,6 +66,6 @@ def test_drain_empties_only_its_nodes_and_keeps_enough_available(
         else:
             world.runs(name)
     for name, home in homes.items():
-        shown = world.shown(name)
+        shown = world.formatted(name)
         assert shown["node"] not in drained
         assert (shown["state"], shown["attempt"]) == ("running", 2 if home in drained else 1)

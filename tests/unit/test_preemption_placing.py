@@ -10,11 +10,11 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from scheduler.commands import Placement, Plan, SetNodeLabels, encode
-from scheduler.engine.drafts import Drafter, draft
-from scheduler.engine.making_room import JOB
+from scheduler.engine.drafts import Planner, make_plan
+from scheduler.engine.making_room import JOB_LABEL
 from scheduler.explain import explain
-from scheduler.model import Gpus, LabelSelector, Neighbours, NeighbourTerm, Rules, Update
-from scheduler.state import State
+from scheduler.model import Gpus, LabelSelector, PodAffinityRules, PodAffinityTerm, PlacementRules, UpdatePolicy
+from scheduler.state import FSM
 from tests.support.scheduler_world import STOPPED, World, fits_on, job
 
 
@@ -39,31 +39,31 @@ def states(world: World, name: str) -> dict[str, str]:
 def test_victims_are_minimal_and_capacity_is_freed_only_after_exit() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
-    made = draft(world.state, world.now_ms).placements
+    made = make_plan(world.state, world.now_ms).placements
     assert len(made) == 1
     assert len(made[0].victims or ()) == 2
     assert world.plan(*made).refused == ()
     victims = stopping(world)
     assert len(victims) == 2
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     world.ends(victims[0], STOPPED)
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     world.ends(victims[1], STOPPED)
     world.schedule()
     assert world.state_of("default/high.0") == "placed"
-    assert world.shown("default/high.0")["node"] == made[0].node
+    assert world.formatted("default/high.0")["node"] == made[0].node
     assert len(stopping(world)) == 0
 
 
 def test_priority_change_applies_to_running_attempts() -> None:
     world = full("a1")
     world.submit(job("low", replicas=5, cpu_millicores=250, priority=9))
-    assert draft(world.state, world.now_ms).placements == (), "a job displaces nothing of its own"
+    assert make_plan(world.state, world.now_ms).placements == (), "a job displaces nothing of its own"
     world.submit(job("middle", cpu_millicores=250, priority=5))
-    drafter = Drafter(world.state)
-    assert drafter.draft(world.now_ms).placements == ()
+    planner = Planner(world.state)
+    assert planner.plan(world.now_ms).placements == ()
     world.submit(job("low", replicas=4, cpu_millicores=250, priority=1))
-    (made,) = drafter.draft(world.now_ms).placements
+    (made,) = planner.plan(world.now_ms).placements
     assert len(made.victims or ()) == 1
 
 
@@ -93,7 +93,7 @@ def test_rejected_placement_loses_its_nomination() -> None:
 
 
 def test_nomination_validity_survives_a_snapshot() -> None:
-    world, copy = World("a1", cpu=1000), State()
+    world, copy = World("a1", cpu=1000), FSM()
     for name, cpu, priority in (("first", 500, 0), ("second", 400, 0), ("high", 200, 9), ("next", 400, 0)):
         world.submit(job(name, cpu_millicores=cpu, priority=priority))
     for name in ("second", "first"):
@@ -108,23 +108,23 @@ def test_nomination_validity_survives_a_snapshot() -> None:
 def test_nomination_ends_with_its_node() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     world.plan(made)
     world.cordon(made.node)
     world.schedule()
-    others = {world.shown(name)["node"] for name in stopping(world)}
+    others = {world.formatted(name)["node"] for name in stopping(world)}
     assert others == {"a1", "a2"}
     for name in stopping(world):
         world.ends(name, STOPPED)
     world.schedule()
-    assert world.shown("default/high.0")["node"] != made.node
+    assert world.formatted("default/high.0")["node"] != made.node
 
 
 def test_a_job_that_may_not_preempt_waits() -> None:
     world = full("a1")
     world.submit(job("high", cpu_millicores=500, priority=9, preemption="Never"))
-    assert draft(world.state, world.now_ms).placements == ()
-    forced = world.at("default/high.0", "a1", victims=(("default/low.0", world.shown("default/low.0")["epoch"]),))
+    assert make_plan(world.state, world.now_ms).placements == ()
+    forced = world.at("default/high.0", "a1", victims=(("default/low.0", world.formatted("default/low.0")["epoch"]),))
     assert [refusal.code for refusal in world.plan(forced).refused] == ["may-not-preempt"]
 
 
@@ -132,9 +132,16 @@ def test_a_job_that_may_not_preempt_waits() -> None:
 def test_job_does_not_preempt_workloads_it_has_affinity_to(cpu: int, leave: int | None) -> None:
     """It could not go there without them, and would have them stopped again and again."""
     world = full("a1", "a2")
-    term = NeighbourTerm("skerry/node", LabelSelector({"skerry/job": "low"}))
-    world.submit(job("high", cpu_millicores=cpu, priority=9, rules=Rules(neighbours=Neighbours(near=(term,)))))
-    made = draft(world.state, world.now_ms).placements
+    term = PodAffinityTerm("skerry/node", LabelSelector({"skerry/job": "low"}))
+    world.submit(
+        job(
+            "high",
+            cpu_millicores=cpu,
+            priority=9,
+            rules=PlacementRules(pod_affinity=PodAffinityRules(required=(term,))),
+        )
+    )
+    made = make_plan(world.state, world.now_ms).placements
     assert [len(each.victims or ()) for each in made] == ([] if leave is None else [leave])
 
 
@@ -145,11 +152,13 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
         world.apply(SetNodeLabels(node, {"zone": "x"}, (), world.now_ms))
     world.submit(job("low", replicas=2, cpu_millicores=900))
     world.schedule()
-    rules = Rules(neighbours=Neighbours(near=(NeighbourTerm("zone", LabelSelector({"skerry/job": "low"})),)))
+    rules = PlacementRules(
+        pod_affinity=PodAffinityRules(required=(PodAffinityTerm("zone", LabelSelector({"skerry/job": "low"})),))
+    )
     world.submit(job("high", replicas=2, cpu_millicores=900, priority=9, rules=rules))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     world.plan(made)
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     world.ends(*stopping(world), STOPPED)
     world.schedule()
     assert world.state_of(made.allocation) == "placed"
@@ -158,7 +167,7 @@ def test_two_jobs_do_not_preempt_each_others_affinity_targets() -> None:
 def test_equal_priority_cannot_be_preempted() -> None:
     world = full("a1")
     world.submit(job("same", cpu_millicores=250))
-    victim = ("default/low.0", world.shown("default/low.0")["epoch"])
+    victim = ("default/low.0", world.formatted("default/low.0")["epoch"])
     forced = world.at("default/same.0", "a1", victims=(victim,))
     assert [refusal.code for refusal in world.plan(forced).refused] == ["victim-too-important"]
 
@@ -166,21 +175,23 @@ def test_equal_priority_cannot_be_preempted() -> None:
 def test_victim_that_exited_or_is_on_another_node_is_rejected() -> None:
     world = full("a1", "a2")
     world.submit(job("high", cpu_millicores=500, priority=9))
-    on = {node: [name for name in states(world, "low") if world.shown(name)["node"] == node] for node in ("a1", "a2")}
+    on = {
+        node: [name for name in states(world, "low") if world.formatted(name)["node"] == node] for node in ("a1", "a2")
+    }
     world.ends(on["a1"][0], STOPPED)
     for victim in (on["a1"][0], on["a2"][0]):
-        forced = world.at("default/high.0", "a1", victims=((victim, world.shown(victim)["epoch"]),))
+        forced = world.at("default/high.0", "a1", victims=((victim, world.formatted(victim)["epoch"]),))
         assert [refusal.code for refusal in world.plan(forced).refused] == ["no-such-victim"]
 
 
 def test_job_without_spare_replicas_is_avoided_if_another_node_works() -> None:
     world = World("a1", "a2", cpu=1000)
     for name, node in (("kept", "a1"), ("spare", "a2")):
-        update = Update(unavailable_max=1) if name == "kept" else Update()
+        update = UpdatePolicy(unavailable_max=1) if name == "kept" else UpdatePolicy()
         world.submit(job(name, replicas=2, cpu_millicores=500, update=update, node_selector=(("skerry/node", node),)))
     world.schedule()
     world.submit(job("high", cpu_millicores=1000, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert made.node == "a2"
 
 
@@ -192,7 +203,7 @@ def test_node_with_lower_priority_victims_wins_despite_a_larger_shortfall() -> N
         world.schedule()
         world.now_ms += 1000
     world.submit(job("high", cpu_millicores=500, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert made.node == "a2"
     assert [name for name, _ in made.victims or ()] == ["default/newer.0"]
 
@@ -214,10 +225,10 @@ def test_exclusive_resource_is_freed_and_kept_for_the_preemptor(wanted: Any) -> 
         world.submit(job(name, **more))
     world.schedule()
     world.submit(job("high", priority=9, **wanted))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert [name for name, _ in made.victims or ()] == ["default/holder.0"]
     assert world.plan(made).refused == ()
-    assert draft(world.state, world.now_ms).placements == (), "its holder still runs"
+    assert make_plan(world.state, world.now_ms).placements == (), "its holder still runs"
     world.ends("default/holder.0", STOPPED)
     (thief,) = world.plan(world.at("default/holder.0", "a1")).refused
     assert thief.code in ("port-taken", "no-gpu")
@@ -249,7 +260,7 @@ def test_preemptible_holder_is_found_among_many_higher_priority_holders(wanted: 
     world.submit(job("low", **wanted))
     world.schedule()
     world.submit(job("high", priority=5, **wanted))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert [name for name, _ in made.victims or ()] == ["default/low.0"]
 
 
@@ -265,7 +276,7 @@ def test_job_that_loses_its_nominated_resource_goes_elsewhere(wanted: Any) -> No
     assert world.plan(world.at("default/top.0", "a1")).refused == ()
     world.register("a2", gpus=Gpus(1, "A100"))
     world.schedule()
-    assert world.shown("default/high.0")["node"] == "a2"
+    assert world.formatted("default/high.0")["node"] == "a2"
 
 
 def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
@@ -275,7 +286,7 @@ def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
         world.submit(job(name, gpu_thousandths=gpu))
         world.schedule()
     world.submit(job("high", gpu_thousandths=1000, priority=9))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     left = {name for name, _ in made.victims or ()}
     assert left in ({"default/first.0", "default/third.0"}, {"default/second.0"})
     assert world.plan(made).refused == ()
@@ -288,22 +299,22 @@ def test_whole_gpu_is_freed_by_preempting_all_its_shares() -> None:
 
 def lower_could_go(world: World, name: str) -> bool:
     """Whether some node had room for one more of a job, were all less important work gone."""
-    books = world.state.books
-    priority = books.jobs.by_id[name].spec.priority
-    lower = [[row for row in rows if books.attempts.priority[row] < priority] for rows in books.nodes.rows]
+    store = world.state.store
+    priority = store.jobs.by_id[name].spec.priority
+    lower = [[row for row in rows if store.attempts.priority[row] < priority] for rows in store.nodes.rows]
     return any(fits_on(world.state, name, slot, rows) for slot, rows in enumerate(lower))
 
 
 def is_needed(world: World, made: Placement, plan: Sequence[Placement]) -> bool:
     """Whether without any one of the victims' stops there would be no room; of a gang, for all of it on the node."""
-    books, slot, name = (
-        world.state.books,
-        world.state.books.nodes.slot_of[made.node],
+    store, slot, name = (
+        world.state.store,
+        world.state.store.nodes.slot_of[made.node],
         made.allocation.rpartition(".")[0],
     )
-    gang = books.jobs.by_id[name].spec.gang
+    gang = store.jobs.by_id[name].spec.gang
     together = [each for each in plan if gang and each.allocation.startswith(f"{name}.") and each.node == made.node]
-    rows = sorted({books.find(*victim) for each in together or [made] for victim in each.victims or ()})
+    rows = sorted({store.find(*victim) for each in together or [made] for victim in each.victims or ()})
 
     def fits(without: list[int]) -> bool:
         return fits_on(world.state, name, slot, without, max(1, len(together)))
@@ -342,7 +353,7 @@ def test_preemption_ends_without_needless_victims_or_inversion(
         size = {"replicas": replicas, "cpu_millicores": cpu, "gpu_thousandths": gpu}
         world.submit(job(f"j{number}", priority=priority, ports=ports, gang=gang, **size))
         for _ in range(60):
-            made = draft(world.state, world.now_ms).placements
+            made = make_plan(world.state, world.now_ms).placements
             for each in made[:1]:
                 assert is_needed(world, each, made)
             assert {refusal.code for refusal in world.plan(*made).refused} <= {"gang-incomplete"}
@@ -355,15 +366,15 @@ def test_preemption_ends_without_needless_victims_or_inversion(
         else:
             raise AssertionError("preemption goes on for ever")
     for number in range(len(wanted)):
-        waits = len(world.state.books.jobs.by_id[f"default/j{number}"].waiting)
+        waits = len(world.state.store.jobs.by_id[f"default/j{number}"].pending)
         if waits == 1 or (waits and not wanted[number][-1]):
             assert not lower_could_go(world, f"default/j{number}")
 
 
 def keeping(name: str, other: str, key: str = "skerry/node", **changes: Any) -> Any:
     """A job that has to be apart from another one."""
-    term = NeighbourTerm(key, LabelSelector({JOB: other}))
-    return job(name, rules=Rules(neighbours=Neighbours(apart=(term,))), **changes)
+    term = PodAffinityTerm(key, LabelSelector({JOB_LABEL: other}))
+    return job(name, rules=PlacementRules(pod_affinity=PodAffinityRules(required_anti=(term,))), **changes)
 
 
 @pytest.mark.parametrize("who_minds", ["high", "low"])
@@ -380,11 +391,11 @@ def test_lower_priority_is_preempted_for_an_affinity_conflict_alone(who_minds: s
     assert len(leaving) == 2, "all of it on one node, and nobody who is in nobody's way"
     for name in leaving:
         assert world.schedule().refused == (), "it waits until they have left"
-        assert world.shown("default/high.0")["node"] is None
+        assert world.formatted("default/high.0")["node"] is None
         world.ends(name, STOPPED)
     world.schedule()
-    there = world.shown("default/high.0")["node"]
-    assert [world.shown(name)["node"] for name in leaving].count(there) == 0, "they go elsewhere"
+    there = world.formatted("default/high.0")["node"]
+    assert [world.formatted(name)["node"] for name in leaving].count(there) == 0, "they go elsewhere"
     assert stopping(world) == []
 
 
@@ -394,7 +405,7 @@ def test_affinity_conflict_with_equal_priority_preempts_nothing() -> None:
     world.submit(job("other", replicas=2))
     world.schedule()
     world.submit(keeping("high", "low", priority=9))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
 
 
 @pytest.mark.parametrize(
@@ -413,7 +424,7 @@ def test_preemptible_conflict_is_found_among_many_unpreemptible_ones(key: str, o
             world.plan(world.at(f"default/{name}.{number}", nodes[number]))
             world.runs(f"default/{name}.{number}")
     world.submit(job("high", priority=5))
-    (made,) = draft(world.state, world.now_ms).placements
+    (made,) = make_plan(world.state, world.now_ms).placements
     assert (made.node, [name for name, _ in made.victims or ()]) == ("a20", ["default/low.20"])
 
 
@@ -441,7 +452,7 @@ def test_budget_is_blamed_only_if_it_protects_the_conflicting_workload(top: int,
             world.plan(world.at(f"default/{name}.{number}", f"a{number + 1}"))
             world.runs(f"default/{name}.{number}")
     world.submit(job("high", cpu_millicores=cpu, priority=5))
-    assert draft(world.state, world.now_ms).placements == ()
+    assert make_plan(world.state, world.now_ms).placements == ()
     found = explain(world.state, "default/high", world.now_ms)
     assert found is not None
     assert ("disruption budgets prevent preemption: default/low" in found["reason"]) == is_told
@@ -459,4 +470,4 @@ def test_budget_is_not_blamed_if_it_allows_the_victims_of_one_gang_member() -> N
     found = explain(world.state, "default/high", world.now_ms)
     assert found is not None
     assert "disruption budgets" not in found["reason"]
-    assert draft(world.state, world.now_ms).placements
+    assert make_plan(world.state, world.now_ms).placements

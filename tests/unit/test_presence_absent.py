@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from scheduler.presence import ABSENT_S, POLL_S, Presence
-from scheduler.roster import Roster, Row
+from scheduler.presence import ABSENT_S, POLL_S, NodePresence
+from scheduler.roster import ClusterHealth, ReplicaStatus
 
 
 class Cluster:
@@ -17,26 +17,26 @@ class Cluster:
         self.asked = 0
         self.changes = 0
 
-    def own(self, *, digest: bool = False) -> Row:
-        return Row("n1", "leader", sessions=self.sessions)
+    def own(self, *, digest: bool = False) -> ReplicaStatus:
+        return ReplicaStatus("n1", "leader", sessions=self.sessions)
 
     async def digest(self) -> tuple[int, str]:
         raise AssertionError("a poll asks for no digest")
 
     async def request(self, to: str, method: str, body: bytes, *, timeout_s: float) -> bytes:
         self.asked += 1
-        return msgspec.msgpack.encode(Row(to, "follower", sessions=self.elsewhere))
+        return msgspec.msgpack.encode(ReplicaStatus(to, "follower", sessions=self.elsewhere))
 
     def changed(self) -> None:
         self.changes += 1
 
-    def presence(self) -> Presence:
-        roster = Roster(
+    def presence(self) -> NodePresence:
+        roster = ClusterHealth(
             node="n1", members=lambda: ["n1", "n2"], own=self.own, digest=self.digest, peers=self,
-            linked=lambda: ["n2"], told=lambda replica, nodes: None,
+            linked=lambda: ["n2"], on_sessions=lambda replica, nodes: None,
         )  # fmt: skip
-        return Presence(
-            roster=roster, registered=lambda: self.registered, now_s=lambda: self.now_s, on_change=self.changed
+        return NodePresence(
+            health=roster, registered=lambda: self.registered, now_s=lambda: self.now_s, on_change=self.changed
         )
 
 
@@ -75,7 +75,7 @@ async def test_replica_that_reports_its_sessions_is_not_polled() -> None:
     assert cluster.asked == 1
     for _ in range(5):
         cluster.now_s += POLL_S - 0.1
-        presence.told("n2", ["a1", "a2"])
+        presence.record("n2", ["a1", "a2"])
         cluster.now_s += 0.1
         await presence.poll()
     assert (cluster.asked, presence.absent) == (1, ())

@@ -19,14 +19,14 @@ from hypothesis import strategies as st
 
 from scheduler import commands, plugins
 from scheduler.engine import drafts, place
-from scheduler.engine.drafts import Drafter
-from scheduler.engine.plugins import Nodes, Work, profile
+from scheduler.engine.drafts import Planner
+from scheduler.engine.plugins import Nodes, Work, plugin_profile
 from scheduler.engine.profiles import BUILT_IN
-from scheduler.engine.selectors import Flags, Int64s
+from scheduler.engine.selectors import Mask, Int64s
 from scheduler.explain import explain
-from scheduler.model import Rules
-from scheduler.plugins import GROUP, installed
-from scheduler.state import State
+from scheduler.model import PlacementRules
+from scheduler.plugins import PLUGIN_GROUP, load_profiles
+from scheduler.state import FSM
 from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
 
@@ -36,7 +36,7 @@ RACKS = {"a": "cold", "b": "cold", "c": "warm", "d": ""}
 class Cool:
     """Takes no warm rack, and of the others the one with the most memory left for each core."""
 
-    def filter(self, nodes: Nodes, work: Work) -> Flags:
+    def filter(self, nodes: Nodes, work: Work) -> Mask:
         return (nodes.label("rack") != "warm") | (work.labels.get("heat") == "any")
 
     def score(self, nodes: Nodes, free: Mapping[str, Int64s], work: Work) -> Int64s:
@@ -46,7 +46,7 @@ class Cool:
 def world_with(plugin: object, told: list[str] | None = None) -> World:
     world = World()
     tell = (lambda what: None) if told is None else told.append
-    world.state = State({**BUILT_IN, "cool": profile("cool", plugin, tell)})
+    world.state = FSM({**BUILT_IN, "cool": plugin_profile("cool", plugin, tell)})
     for node, rack in RACKS.items():
         world.register(node)
         world.apply(commands.SetNodeLabels(node, {"rack": rack} if rack else {}, (), 1))
@@ -78,9 +78,9 @@ def test_job_rejected_by_a_plugin_blocks_no_other_in_a_long_queue() -> None:
     """It may look at labels: others that ask for the same may pass."""
     world = world_with(Cool())
     for name, labels in (("x", ()), ("y", ()), ("z", (("heat", "any"),))):
-        world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=Rules(labels=labels)))
+        world.submit(job(name, node_selector=(("skerry/node", "c"),), rules=PlacementRules(labels=labels)))
     with patch.object(drafts, "LONG_QUEUE_JOBS", 1):
-        made = Drafter(world.state).draft(world.now_ms).placements
+        made = Planner(world.state).plan(world.now_ms).placements
     assert [(each.allocation, each.node) for each in made] == [("default/z.0", "c")]
 
 
@@ -100,7 +100,7 @@ jobs = st.builds(
     replicas=st.integers(1, 5),
     cpu_millicores=st.sampled_from([100, 900]),
     memory_bytes=st.sampled_from([64 << 20, 1 << 30]),
-    rules=st.sampled_from([Rules(), Rules(labels=(("heat", "any"),))]),
+    rules=st.sampled_from([PlacementRules(), PlacementRules(labels=(("heat", "any"),))]),
 )
 
 
@@ -108,17 +108,17 @@ jobs = st.builds(
 @given(st.lists(st.tuples(jobs, st.integers(1, 6)), min_size=1, max_size=8))
 def test_cached_plugin_results_change_no_decision(history: list[tuple[Any, int]]) -> None:
     world, twin = world_with(Cool()), world_with(Cool())
-    kept = Drafter(world.state)
+    kept = Planner(world.state)
     for spec, count in history:
         for each in (world, twin):
             each.submit(spec)
-        made = kept.draft(world.now_ms, limit=count).placements
-        anew = Drafter(twin.state).draft(twin.now_ms, limit=count).placements
-        assert made == anew[: len(made)], "to take in what has landed since counts against the limit, too"
-        assert bool(made) == bool(anew)
+        made = kept.plan(world.now_ms, limit=count).placements
+        fresh = Planner(twin.state).plan(twin.now_ms, limit=count).placements
+        assert made == fresh[: len(made)], "to take in what has landed since counts against the limit, too"
+        assert bool(made) == bool(fresh)
         for placement in made[:1]:
-            record, ordinal = world.state.books.locate(placement.allocation)
-            now = world.state.world()
+            record, ordinal = world.state.store.locate(placement.allocation)
+            now = world.state.cluster_view()
             assert record is not None
             assert place(now, request_for(record, now.resources, ordinal)).node == placement.node
         for each in (world, twin):
@@ -184,7 +184,7 @@ def test_failing_plugin_does_not_stop_placement(answer: Callable[..., Any], comp
 
 
 def test_a_replica_without_the_plugin_applies_the_same_and_places_by_the_default() -> None:
-    world, other = world_with(Cool()), State()
+    world, other = world_with(Cool()), FSM()
     for index, data in enumerate(world.log, 1):
         other.apply(index, 1, data)
     assert other.digest() == world.state.digest()
@@ -211,10 +211,10 @@ def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.M
     about.mkdir()
     (about / "METADATA").write_text("Metadata-Version: 2.1\nName: cool-racks\nVersion: 1.0\n")
     entries = ("cool = cool_racks", "spread = cool_racks", "gone = cool_rags", "idle = cool_racks:__name__")
-    (about / "entry_points.txt").write_text("\n".join((f"[{GROUP}]", *entries)))
+    (about / "entry_points.txt").write_text("\n".join((f"[{PLUGIN_GROUP}]", *entries)))
     monkeypatch.syspath_prepend(str(tmp_path))
     log = Log()
-    found = installed(log)
+    found = load_profiles(log)
     sys.modules.pop("cool_racks", None)
     assert list(found) == [*BUILT_IN, "cool"]
     assert found["spread"] is BUILT_IN["spread"]
@@ -222,12 +222,12 @@ def test_installed_packages_bring_profiles(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_slow_plugin_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = EntryPoint("dull", "collections:Counter", GROUP)
+    entry = EntryPoint("dull", "collections:Counter", PLUGIN_GROUP)
     monkeypatch.setattr(plugins, "entry_points", lambda group: [entry])
     monkeypatch.setattr(EntryPoint, "load", lambda _: SimpleNamespace(score=lambda nodes, free, work: free["cpu"] * 0))
-    monkeypatch.setattr(plugins, "perf_counter", itertools.count(step=plugins.SLOW_S * 2).__next__)
+    monkeypatch.setattr(plugins, "perf_counter", itertools.count(step=plugins.PLUGIN_SLOW_S * 2).__next__)
     log, world = Log(), World()
-    world.state = State(installed(log))
+    world.state = FSM(load_profiles(log))
     world.register("a")
     world.apply(commands.SetProfile("", "dull", 1))
     world.submit(job("web", replicas=4))

@@ -12,9 +12,9 @@ import pytest
 
 from cluster.errors import BadRequest
 from scheduler import commands
-from scheduler.api.scheduler import ProfileCall, Scheduler
+from scheduler.api.scheduler import SetProfileRequest, ProfileHandlers
 from scheduler.model import Gpus
-from scheduler.state.usual import KINDS_MAX, Usual
+from scheduler.state.usual import REQUEST_SIZES_MAX, GpuDemand
 from tests.support.scheduler_world import GIB, World, job
 
 NODES = ("a", "b", "c", "d")
@@ -37,17 +37,17 @@ def used(world: World, name: str, namespace: str = "default") -> int:
 
 def given_away(profile: str, seed: int) -> int:
     """Thousandths of GPUs that 40 nodes of two kinds have given away once hardly anything more fits."""
-    world, dice = world_by(profile), Random(seed)
+    world, rng = world_by(profile), Random(seed)
     for number in range(40):
         cpu, gpus = ((64_000, 2), (96_000, 8))[number % 2]
         world.register(f"n{number}", cpu=cpu, memory=512 * GIB, gpus=Gpus(gpus))
     for number in range(500):
-        cpu, gpu = dice.choice(KINDS)
+        cpu, gpu = rng.choice(KINDS)
         world.submit(job(f"j{number}", cpu_millicores=cpu, gpu_thousandths=gpu, preemption="Never"))
         world.schedule()
-        if world.state.books.jobs.waiting:
+        if world.state.store.jobs.pending:
             world.stop(f"j{number}")
-    free = world.state.books.nodes.gpus.free(40)
+    free = world.state.store.nodes.gpus.free(40)
     assert free is not None
     return 20 * 10_000 - int(free.sum())
 
@@ -105,9 +105,9 @@ def test_changing_the_profile_restarts_nothing() -> None:
 @pytest.mark.parametrize("name", ["binpakc", "BinPack", "é"])
 def test_unknown_profile_error_lists_the_available_ones(name: str) -> None:
     services: Any = SimpleNamespace(state=World().state)
-    call: Any = SimpleNamespace(body=msgspec.convert({"profile": name}, ProfileCall))
+    call: Any = SimpleNamespace(body=msgspec.convert({"profile": name}, SetProfileRequest))
     with pytest.raises(BadRequest, match=f"there is no profile {name}") as refused:
-        asyncio.run(Scheduler(services).choose(call))
+        asyncio.run(ProfileHandlers(services).choose(call))
     assert refused.value.hint == "use one of balanced, binpack, fragmentation, spread"
 
 
@@ -117,17 +117,17 @@ def test_profiles_and_typical_gpu_demand_survive_a_snapshot() -> None:
     frozen = world.state.freeze()
     again = World().state
     again.restore(frozen.index, frozen.term, frozen.chunks())
-    assert again.books.profiles.chosen == {"default": "fragmentation"}
-    assert again.world().usual == world.state.world().usual == ((100, 500, 4),)
+    assert again.store.profiles.selected == {"default": "fragmentation"}
+    assert again.cluster_view().gpu_demand == world.state.cluster_view().gpu_demand == ((100, 500, 4),)
 
 
 def test_typical_gpu_demand_is_the_most_frequent_and_rarely_changes() -> None:
-    usual = Usual()
-    for number in range(2 * KINDS_MAX):
+    usual = GpuDemand()
+    for number in range(2 * REQUEST_SIZES_MAX):
         usual.put(number, job(cpu_millicores=number, replicas=8 if number % 2 else 1, gpu_thousandths=500))
-    kinds = usual.kinds()
-    assert kinds == tuple((number, 500, 8) for number in range(1, 2 * KINDS_MAX, 2))
+    kinds = usual.sizes()
+    assert kinds == tuple((number, 500, 8) for number in range(1, 2 * REQUEST_SIZES_MAX, 2))
     usual.put(1, job(cpu_millicores=1, replicas=15, gpu_thousandths=500))
-    assert usual.kinds() is kinds
+    assert usual.sizes() is kinds
     usual.drop(1)
-    assert (1, 500, 8) not in usual.kinds()
+    assert (1, 500, 8) not in usual.sizes()

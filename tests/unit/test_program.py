@@ -11,15 +11,15 @@ from cluster import program
 
 def test_source_change_alters_the_build_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(program, "__file__", str(tmp_path / "cluster" / "program.py"))
-    for part in program.PARTS:
+    for part in program.PACKAGES:
         (tmp_path / part / "state").mkdir(parents=True)
     source = tmp_path / "scheduler" / "state" / "commands.py"
     source.write_text("VERSION = 6\n")
-    program.program.cache_clear()
-    before = program.program()
+    program.build_version.cache_clear()
+    before = program.build_version()
     source.write_text("VERSION = 7\n")
-    assert program.program() == before, "a running program stays what it was"
-    program.program.cache_clear()
-    after = program.program()
-    program.program.cache_clear()
+    assert program.build_version() == before, "a running program stays what it was"
+    program.build_version.cache_clear()
+    after = program.build_version()
+    program.build_version.cache_clear()
     assert before != after

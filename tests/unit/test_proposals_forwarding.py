@@ -12,7 +12,7 @@ from cluster.errors import PeerNotReached, PeerUnreachable
 from raft.errors import NoQuorum, NotLeader, OutcomeUnknown, Overloaded, SkerryError
 from scheduler import proposals as proposals_module
 from scheduler.commands import SetNodeState
-from scheduler.errors import RefusedByState
+from scheduler.errors import CommandRejected
 from scheduler.outcomes import decode_result, encode_result
 from scheduler.proposals import Applied, Proposals
 from scheduler.state.results import NodeResult
@@ -45,7 +45,7 @@ class Replica:
     async def read_index(self, *, timeout_s: float, wait_s: float = 0.0) -> int:
         raise AssertionError("nobody wants to know that this replica leads")
 
-    async def read_point(self, *, timeout_s: float) -> int:
+    async def linearizable_read(self, *, timeout_s: float) -> int:
         self.reads += 1
         index: int = await self._next()
         return index
@@ -185,8 +185,8 @@ async def test_rejection_after_an_unknown_attempt_is_in_doubt(first: Exception, 
     replica = Replica("n2")
     replica.answers = [first, Applied(8, 3, NodeResult(index=8, node="a1", code="bad-node-mark", message="no taint"))]
     applied = await make("n2", replica, Wire()).propose(COMMAND, timeout_s=5)
-    with pytest.raises(RefusedByState) as caught:
-        applied.granted()
+    with pytest.raises(CommandRejected) as caught:
+        applied.checked_result()
     assert caught.value.outcome == outcome
 
 

@@ -11,32 +11,32 @@ from unittest.mock import Mock
 import pytest
 
 from scheduler import commands, defragmenting, timekeeper
-from scheduler.engine.groups import Tally
-from scheduler.engine.turn import Turn
+from scheduler.engine.groups import DomainCounter
+from scheduler.engine.turn import NodePicker
 from scheduler.errors import JobError
-from scheduler.evictor import Evictor
+from scheduler.evictor import EvictionController
 from scheduler.explain import explain
 from scheduler.model import (
     Gpus,
     LabelSelector,
-    Rules,
+    PlacementRules,
     SpreadConstraint,
     Taint,
     TaintEffect,
-    Timetable,
+    CronSchedule,
     Toleration,
-    Update,
+    UpdatePolicy,
 )
 from scheduler.placing import StateEngine
-from scheduler.reserver import Reserver
-from scheduler.roller import Roller
-from scheduler.state import State, evicting, reserving, rolling
-from scheduler.timekeeper import Timekeeper
+from scheduler.reserver import ReservationController
+from scheduler.roller import DeploymentController
+from scheduler.state import FSM, evicting, reserving, rolling
+from scheduler.timekeeper import PeriodicController
 from tests.support.scheduler_world import BAD, World, job
 from tests.support.state_views import whole
 from tests.support.virtual_loop import run_virtually
 
-SPREAD = Rules(spread=(SpreadConstraint("skerry/node", label_selector=LabelSelector()),))
+SPREAD = PlacementRules(spread=(SpreadConstraint("skerry/node", label_selector=LabelSelector()),))
 QUARANTINE = commands.QuarantineJob("default/bad", 1, "injected", 1)
 
 
@@ -54,8 +54,8 @@ def test_quarantine_survives_a_snapshot_and_ends_on_resubmission() -> None:
     world.ends("default/bad.0", BAD)
     world.now_ms += 60_000
     assert not world.schedule().placed
-    assert not world.state.books.jobs.finished, "it would be garbage collected"
-    restored = State()
+    assert not world.state.store.jobs.finished, "it would be garbage collected"
+    restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
     assert whole(restored) == whole(world.state)
     world.submit(spec)
@@ -74,20 +74,26 @@ def test_stop_ends_quarantine() -> None:
 
 @pytest.mark.parametrize("gang", [False, True])
 def test_planner_error_leaks_no_capacity(monkeypatch: pytest.MonkeyPatch, gang: bool) -> None:
-    world, book = World("a1", "a2", cpu=200), Turn.book
+    world, book = World("a1", "a2", cpu=200), NodePicker.assume
 
-    def failing(turn: Turn, booking: Any) -> None:
+    def failing(turn: NodePicker, booking: Any) -> None:
         book(turn, booking)
         if booking.job == "default/bad" and booking.ordinal == 1:
             raise OverflowError("injected")
 
-    monkeypatch.setattr(Turn, "book", failing)
+    monkeypatch.setattr(NodePicker, "assume", failing)
     for name in ("before", "bad", "after"):
         world.submit(job(name, replicas=2, gang=gang, rules=SPREAD))
     engine = StateEngine(
-        "", world.state, absent=tuple, takes=bool, regime=tuple, fresh=lambda: True, wall_ms=lambda: world.now_ms
+        "",
+        world.state,
+        absent=tuple,
+        is_responsible=bool,
+        ownership=tuple,
+        fresh=lambda: True,
+        wall_ms=lambda: world.now_ms,
     )
-    plan = partial(engine.draft, limit=100, in_flight={}, skip=frozenset())
+    plan = partial(engine.plan, limit=100, in_flight={}, skip=frozenset())
     with pytest.raises(JobError, match="default/bad: internal error while planning: OverflowError: injected"):
         plan()
     world.apply(QUARANTINE)
@@ -100,7 +106,7 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
     world.plan(world.at("default/web.0", "a1"))
     world.submit(job("bad", rules=SPREAD))
     with monkeypatch.context() as patch:
-        patch.setattr(Tally, "add", Mock(side_effect=OverflowError))
+        patch.setattr(DomainCounter, "add", Mock(side_effect=OverflowError))
         with pytest.raises(JobError):
             explain(world.state, "default/bad", world.now_ms)
     assert world.plan(world.at("default/bad.0", "a1")).refused
@@ -109,11 +115,16 @@ def test_error_leaves_no_partial_counts_for_apply(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("kind", "module", "function", "changes"),
     [
-        (Roller, rolling, "next_step", {"update": Update(unavailable_max=1)}),
-        (Timekeeper, timekeeper, "next_ms", {"kind": "batch", "cron": Timetable("* * * * *")}),
-        (Evictor, evicting, "tolerated_s", {"tolerations": (Toleration("a", "Exists", "", "NoExecute", 60),)}),
-        (Reserver, reserving, "request_for", {"cpu_millicores": 5000}),
-        (Reserver, defragmenting, "request_for", {"gpu_thousandths": 2000, "profile": "fragmentation"}),
+        (DeploymentController, rolling, "next_step", {"update": UpdatePolicy(unavailable_max=1)}),
+        (PeriodicController, timekeeper, "next_ms", {"kind": "batch", "cron": CronSchedule("* * * * *")}),
+        (
+            EvictionController,
+            evicting,
+            "tolerated_s",
+            {"tolerations": (Toleration("a", "Exists", "", "NoExecute", 60),)},
+        ),
+        (ReservationController, reserving, "request_for", {"cpu_millicores": 5000}),
+        (ReservationController, defragmenting, "request_for", {"gpu_thousandths": 2000, "profile": "fragmentation"}),
     ],
 )
 def test_controller_quarantines_the_job_and_keeps_running(
@@ -137,7 +148,7 @@ def test_controller_quarantines_the_job_and_keeps_running(
     async def main() -> None:
         consensus = SimpleNamespace(propose=propose)
         controller = kind(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=Mock())
-        run = partial(controller.run, tuple) if kind is Reserver else controller.run
+        run = partial(controller.run, tuple) if kind is ReservationController else controller.run
         task = asyncio.create_task(controller.supervise(run))
         await asyncio.sleep(60)
         assert not task.done()

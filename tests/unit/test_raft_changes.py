@@ -20,7 +20,7 @@ def pass_time(table: Table, *, beats: int = 1, until: Callable[[], bool] = lambd
             return
         table.now += T // 4
         for name in table.names:
-            if table[name].role is Role.LEADER or table[name].learns or table[name].configuration is None:
+            if table[name].role is Role.LEADER or table[name].is_learner or table[name].configuration is None:
                 table.tick(name, table.now)
         table.settle()
 
@@ -51,7 +51,7 @@ def test_one_replica_grows_to_three_and_shrinks_to_one() -> None:
     for name in ("n2", "n3"):
         assert [type(each) for each in ask(table, "n1", AddMember(name, f"{name}:1"))] == [MembersChanged]
         arrive(table, name)
-        pass_time(table, beats=30, until=lambda name=name: table[name].votes)
+        pass_time(table, beats=30, until=lambda name=name: table[name].is_voter)
         table.propose("n1", name.encode())
         table.settle()
         assert table["n1"].commit_index == table["n1"].last_index
@@ -103,13 +103,13 @@ def test_dead_voter_can_be_removed_but_last_voter_cannot() -> None:
 def test_an_observer_learns_and_votes_only_when_it_is_promoted() -> None:
     table = Table(founds=False)
     table.elect("n1")
-    ask(table, "n1", AddMember("n4", "n4:1", observes=True))
+    ask(table, "n1", AddMember("n4", "n4:1", observer=True))
     arrive(table, "n4")
     pass_time(table, beats=20)
     assert table["n1"].configuration.learners == {"n4": store_of("n4")}
     assert [type(each) for each in ask(table, "n1", PromoteMember("n4"))] == [MembersChanged]
     pass_time(table, beats=8)
-    assert table["n4"].votes
+    assert table["n4"].is_voter
 
 
 def test_adding_many_members_yields_at_most_five_voters() -> None:
@@ -129,7 +129,7 @@ def test_a_removed_leader_leads_until_the_others_have_committed_it() -> None:
     table.elect("n1")
     assert [type(each) for each in ask(table, "n1", RemoveMember("n1"))] == [MembersChanged]
     assert table["n1"].role is Role.FOLLOWER
-    assert not table["n1"].votes
+    assert not table["n1"].is_voter
     table.names = ("n2", "n3")
     table.elect("n2")
 
@@ -141,8 +141,8 @@ def test_reinvited_initial_replica_joins_without_join_setting() -> None:
     ask(table, "n1", RemoveMember("n3"))
     ask(table, "n1", AddMember("n3", "n3:1"))
     table.wipe("n3", "d" * 32)
-    pass_time(table, beats=30, until=lambda: table["n3"].votes)
-    assert table["n3"].votes
+    pass_time(table, beats=30, until=lambda: table["n3"].is_voter)
+    assert table["n3"].is_voter
 
 
 def test_removal_commit_is_resent_to_removed_replica() -> None:

@@ -7,10 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from raft.configuration import (
-    Configurations,
-    Impossible,
-    Standing,
-    change_directly,
+    ConfigurationHistory,
+    InvalidChange,
+    MemberRole,
+    simple_change,
     enter_joint,
     halves,
     leave_joint,
@@ -18,8 +18,8 @@ from raft.configuration import (
     promote,
     remove,
     replace_store,
-    silenced,
-    standing,
+    banned_stores,
+    member_role,
 )
 from raft.messages import (
     COMMAND,
@@ -120,34 +120,34 @@ def test_invalid_change_is_rejected() -> None:
         lambda: enter_joint(THREE, {}, {}),
         lambda: enter_joint(THREE, {"n1": A, "n2": B}, {"n2": D}),
         lambda: enter_joint(replace(THREE, voters={}), {"n1": A}, {}),
-        lambda: change_directly(joint, {"n1": A, "n2": B}, {}),
-        lambda: change_directly(THREE, {}, {}),
-        lambda: change_directly(THREE, {"n1": A, "n2": B, "n3": D}, {}),
-        lambda: change_directly(THREE, {"n1": A}, {"n2": B, "n3": C}),
+        lambda: simple_change(joint, {"n1": A, "n2": B}, {}),
+        lambda: simple_change(THREE, {}, {}),
+        lambda: simple_change(THREE, {"n1": A, "n2": B, "n3": D}, {}),
+        lambda: simple_change(THREE, {"n1": A}, {"n2": B, "n3": C}),
     ):
-        with pytest.raises(Impossible):
+        with pytest.raises(InvalidChange):
             impossible()
 
 
 def test_a_demoted_voter_votes_until_the_joint_configuration_is_left() -> None:
     joint = enter_joint(THREE, {"n1": A, "n2": B}, {"n3": C}, autoleave=False)
-    assert (standing(joint, "n3", C), halves(joint)) == (Standing.VOTER, ((A, B), (A, B, C)))
+    assert (member_role(joint, "n3", C), halves(joint)) == (MemberRole.VOTER, ((A, B), (A, B, C)))
     assert not joint.retired
     after = leave_joint(joint)
-    assert (standing(after, "n3", C), halves(after)) == (Standing.LEARNER, ((A, B),))
+    assert (member_role(after, "n3", C), halves(after)) == (MemberRole.LEARNER, ((A, B),))
     assert after.autoleave
 
 
 def test_simple_change_keeps_majorities_overlapping() -> None:
-    """Whatever `change_directly` allows, a majority before and one after share a voter (dissertation §4.1)."""
+    """Whatever `simple_change` allows, a majority before and one after share a voter (dissertation §4.1)."""
     everyone = {"n1": A, "n2": B, "n3": C, "n4": D}
     sets = [dict(each) for size in range(1, 5) for each in combinations(everyone.items(), size)]
     allowed = 0
     for before, after in product(sets, repeat=2):
         one = replace(THREE, voters=before)
         try:
-            other = change_directly(one, after, {})
-        except Impossible:
+            other = simple_change(one, after, {})
+        except InvalidChange:
             continue
         allowed += 1
         for size in range(5):
@@ -169,11 +169,11 @@ def test_retired_stores_are_remembered_up_to_a_bound() -> None:
 
 @pytest.mark.parametrize(
     ("store", "expected"),
-    [(A, Standing.OUTSIDE), (C, Standing.VOTER), (D, Standing.LEARNER), (E, Standing.OUTSIDE)],
+    [(A, MemberRole.OUTSIDE), (C, MemberRole.VOTER), (D, MemberRole.LEARNER), (E, MemberRole.OUTSIDE)],
 )
-def test_member_role_follows_the_configuration(store: str, expected: Standing) -> None:
-    assert standing(replace_store(THREE, "n3", D), "n3", store) is expected
-    assert standing(None, "n3", store) is Standing.EMPTY
+def test_member_role_follows_the_configuration(store: str, expected: MemberRole) -> None:
+    assert member_role(replace_store(THREE, "n3", D), "n3", store) is expected
+    assert member_role(None, "n3", store) is MemberRole.EMPTY
 
 
 # -- encodings -------------------------------------------------------------------------------------
@@ -203,7 +203,7 @@ def test_a_configuration_survives_its_encoding_and_a_newer_one_is_refused() -> N
 
 
 def test_the_latest_configuration_counts_until_it_is_truncated() -> None:
-    history, second = Configurations(), replace_store(THREE, "n3", D)
+    history, second = ConfigurationHistory(), replace_store(THREE, "n3", D)
     assert history.current is None
     assert history.appended([entry(1, THREE), Entry(1, 2, COMMAND, b"x"), entry(3, second)])
     assert (history.index, history.current) == (3, second)
@@ -216,7 +216,7 @@ def test_the_latest_configuration_counts_until_it_is_truncated() -> None:
 
 
 def test_snapshot_configuration_replaces_earlier_history() -> None:
-    history, second = Configurations(), replace_store(THREE, "n3", D)
+    history, second = ConfigurationHistory(), replace_store(THREE, "n3", D)
     history.appended([entry(1, THREE), entry(3, second), entry(9, leave_joint(second))])
     history.rebase(5, THREE)
     assert history.at(8) == (5, THREE)
@@ -226,5 +226,5 @@ def test_snapshot_configuration_replaces_earlier_history() -> None:
 
 def test_removed_voter_is_banned_after_joint_configuration_and_replaced_store_at_once() -> None:
     removing = remove(THREE, "n3")
-    assert (silenced(removing), silenced(leave_joint(removing))) == ((), (C,))
-    assert silenced(replace_store(THREE, "n3", D)) == (C,)
+    assert (banned_stores(removing), banned_stores(leave_joint(removing))) == ((), (C,))
+    assert banned_stores(replace_store(THREE, "n3", D)) == (C,)

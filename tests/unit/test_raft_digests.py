@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from raft.digests import KEPT, comparable
+from raft.digests import DIGESTS_KEPT, comparable
 from raft.effects import (
     Apply,
     Diverged,
-    HandedOver,
+    LeadershipTransferred,
     ProposalRefused,
     ReadRefused,
     Restore,
@@ -150,7 +150,7 @@ def test_digest_of_replaced_store_is_ignored() -> None:
     assert table["n1"].split
     configuration = Configuration("c" * 32, 1, {"n1": table.stores["n1"], "n2": "d" * 32, "n3": table.stores["n3"]})
     table["n1"]._state.configurations.rebase(2, configuration)
-    table["n1"]._state.configured()
+    table["n1"]._state.refresh_configuration()
     started = table.now
     while table["n1"].split:
         table.beat("n1")
@@ -179,41 +179,41 @@ def test_digest_is_resent_only_to_silent_peers() -> None:
     table.now += 8 * T
     table.tick("n2", table.now)
     asked = [(to, message) for _, to, message in table.mail if isinstance(message, DigestReport)]
-    assert asked == [("n3", DigestReport(16, A, asks=True))]
+    assert asked == [("n3", DigestReport(16, A, wants_reply=True))]
 
 
 def test_digest_reply_gets_no_reply() -> None:
     table = led()
     digested(table, n1=A, n2=A)
     table.take()
-    table.receive("n1", "n2", DigestReport(16, A, asks=False))
+    table.receive("n1", "n2", DigestReport(16, A, wants_reply=False))
     assert not table.mail
-    table.receive("n1", "n2", DigestReport(16, A, asks=True))
-    assert table.mail == [("n2", "n1", DigestReport(16, A, asks=False))]
+    table.receive("n1", "n2", DigestReport(16, A, wants_reply=True))
+    assert table.mail == [("n2", "n1", DigestReport(16, A, wants_reply=False))]
 
 
 def test_digest_of_unknown_store_is_ignored() -> None:
     table = led()
     digested(table, n1=A)
-    table.receive("n2", "n1", DigestReport(16, B, asks=False), store="9" * 32)
-    table.receive("n3", "n1", DigestReport(16, B, asks=False))
+    table.receive("n2", "n1", DigestReport(16, B, wants_reply=False), store="9" * 32)
+    table.receive("n3", "n1", DigestReport(16, B, wants_reply=False))
     assert not told(table, Diverged)
 
 
 def test_only_the_newest_digests_are_remembered() -> None:
     table = led()
-    for number in range(1, 3 * KEPT):
-        table.receive("n2", "n1", DigestReport(16 * number, B, asks=False))
-        table.receive("n3", "n1", DigestReport(16 * number, B, asks=False))
+    for number in range(1, 3 * DIGESTS_KEPT):
+        table.receive("n2", "n1", DigestReport(16 * number, B, wants_reply=False))
+        table.receive("n3", "n1", DigestReport(16 * number, B, wants_reply=False))
     digested(table, 16, n1=A)
     assert not told(table, Diverged), "it is too long ago to be compared"
-    digested(table, 16 * (3 * KEPT - 1), n1=A)
+    digested(table, 16 * (3 * DIGESTS_KEPT - 1), n1=A)
     assert list(told(table, Diverged)) == ["n1"]
 
 
 @pytest.mark.parametrize("digest", ["", "aa", "f0:", ":aa", "f0:AA", "f0:" + "a" * 65])
 def test_malformed_digest_fails_to_decode(digest: str) -> None:
-    raw = msgspec.msgpack.encode(DigestReport(16, digest, asks=False))
+    raw = msgspec.msgpack.encode(DigestReport(16, digest, wants_reply=False))
     with pytest.raises(msgspec.ValidationError):
         msgspec.msgpack.decode(raw, type=Message)
 
@@ -228,7 +228,7 @@ def test_diverged_leader_transfers_to_a_majority_voter() -> None:
     table.settle()
     assert table["n1"].role == "follower"
     assert "leader" in (table["n2"].role, table["n3"].role)
-    assert not table.seen("n1", HandedOver), "nobody asked for it"
+    assert not table.seen("n1", LeadershipTransferred), "nobody asked for it"
 
 
 def test_diverged_leader_rejects_proposals_and_reads() -> None:
@@ -393,7 +393,7 @@ def test_skipped_digest_is_computed_on_request_if_still_current() -> None:
     digested(table, last, n1=A)
     table.deliver(lambda sender, to, message: isinstance(message, DigestReport))
     assert told(table, TakeDigest) == {name: [TakeDigest(last)] for name in ("n2", "n3")}
-    table.receive("n1", "n2", DigestReport(last - 1, A, asks=True))
+    table.receive("n1", "n2", DigestReport(last - 1, A, wants_reply=True))
     assert table.seen("n2", TakeDigest) == [TakeDigest(last)], "that state is gone"
 
 

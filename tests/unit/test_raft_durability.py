@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.durability import Durability
+from raft.durability import Unstable
 from raft.effects import Appended, Persist, ReadReady, ReadRefused, Send
 from raft.events import Proposal, Proposed
 from raft.log import Log
@@ -25,7 +25,7 @@ def _log(*terms: int) -> Log:
 
 
 def test_a_write_counts_when_it_completed_and_not_before() -> None:
-    own = Durability(1)
+    own = Unstable(1)
     assert own.begin(3, False, 7) == 1
     assert (own.index, own.oldest_write_ns) == (1, 7)
     own.completed(1, 1, 3, _log(1, 1, 1))
@@ -33,7 +33,7 @@ def test_a_write_counts_when_it_completed_and_not_before() -> None:
 
 
 def test_one_completion_covers_several_merged_writes() -> None:
-    own = Durability(0)
+    own = Unstable(0)
     for last in (1, 2, 3):
         own.begin(last, last == 2, 0)
     assert not own.hard_state_durable
@@ -42,7 +42,7 @@ def test_one_completion_covers_several_merged_writes() -> None:
 
 
 def test_a_hard_state_is_durable_only_when_the_last_change_of_it_is() -> None:
-    own = Durability(0)
+    own = Unstable(0)
     own.begin(0, True, 0)
     own.begin(0, True, 0)
     own.completed(1, 0, 0, _log())
@@ -59,7 +59,7 @@ def test_a_hard_state_is_durable_only_when_the_last_change_of_it_is() -> None:
 def test_a_completion_counts_only_if_it_names_the_entry_that_is_in_the_log(
     on_disk: tuple[int, int], counts: bool
 ) -> None:
-    own = Durability(4)
+    own = Unstable(4)
     own.begin(5, False, 0)
     own.completed(1, *on_disk, _log(1, 1, 1, 2, 3))
     assert own.index == (5 if counts else 4)
@@ -67,7 +67,7 @@ def test_a_completion_counts_only_if_it_names_the_entry_that_is_in_the_log(
 
 def test_an_entry_that_was_overwritten_and_came_back_waits_for_its_own_write() -> None:
     """ABA: write 1 holds 5@2, write 2 holds 5@3, write 3 holds 5@2 again; the first two prove nothing about it."""
-    own = Durability(4)
+    own = Unstable(4)
     own.begin(5, False, 0)
     own.overwritten(5)
     own.begin(5, False, 0)
@@ -83,7 +83,7 @@ def test_an_entry_that_was_overwritten_and_came_back_waits_for_its_own_write() -
 
 
 def test_overwriting_lowers_the_durable_index() -> None:
-    own = Durability(9)
+    own = Unstable(9)
     own.overwritten(6)
     assert own.index == 5
 

@@ -13,14 +13,14 @@ from raft.messages import (
     AppendReply,
     Configuration,
     Entry,
-    Founding,
-    FoundingAnswer,
-    FoundingQuestion,
+    BootstrapEntry,
+    BootstrapResponse,
+    BootstrapRequest,
     HardState,
     VoteRequest,
     encode_configuration,
 )
-from tests.support.raft_table import FixedDice, Table, first_entry, log_of, store_of
+from tests.support.raft_table import FixedRng, Table, first_entry, log_of, store_of
 
 EMPTY = {"n1": None, "n2": None, "n3": None}
 
@@ -90,24 +90,24 @@ def test_bootstrapped_replica_sends_entry_1_to_a_listed_empty_store() -> None:
 def test_request_from_unknown_store_does_not_get_entry_1() -> None:
     table = Table(logs={"n3": None})
     for _ in range(3):
-        table.receive("n3", "n1", FoundingQuestion("f" * 32), "f" * 32)
-        assert [mail[2] for mail in table.take()] == [FoundingAnswer(store_of("n1"), False, "f" * 32)]
+        table.receive("n3", "n1", BootstrapRequest("f" * 32), "f" * 32)
+        assert [mail[2] for mail in table.take()] == [BootstrapResponse(store_of("n1"), False, "f" * 32)]
 
 
 def test_invited_replica_learns_that_a_cluster_exists() -> None:
     table = Table(("n1",))
     table.elect("n1")
-    question = FoundingQuestion("f" * 32)
+    question = BootstrapRequest("f" * 32)
     table.receive("n2", "n1", question, "f" * 32)
     assert table.take() == [], "nobody added it"
     table.step("n1", ChangeMembers(table.now, 1, AddMember("n2", "192.0.2.2:7100")))
     table.receive("n2", "n1", question, "f" * 32)
-    assert [mail[2] for mail in table.take()] == [FoundingAnswer(store_of("n1"), False, "f" * 32, "n1")]
+    assert [mail[2] for mail in table.take()] == [BootstrapResponse(store_of("n1"), False, "f" * 32, "n1")]
 
 
 def test_request_with_mismatched_store_id_is_ignored() -> None:
     table = Table(logs={"n3": None})
-    assert table.receive("n3", "n1", FoundingQuestion(store_of("n3")), "f" * 32) == []
+    assert table.receive("n3", "n1", BootstrapRequest(store_of("n3")), "f" * 32) == []
 
 
 def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
@@ -128,7 +128,7 @@ def test_response_to_a_previous_store_does_not_trigger_bootstrap() -> None:
 def test_wiped_first_voter_does_not_bootstrap_again() -> None:
     table = Table(logs={"n1": None})
     table.cores["n1"] = Core(
-        CoreConfig(id="n1", store_id="e" * 32, peers=table.names), Recovered(HardState(0, None), ()), FixedDice(1), 0
+        CoreConfig(id="n1", store_id="e" * 32, peers=table.names), Recovered(HardState(0, None), ()), FixedRng(1), 0
     )
     for _ in range(10):
         table.tick("n1")
@@ -150,13 +150,13 @@ def test_wiped_first_voter_does_not_bootstrap_again() -> None:
 )
 def test_invalid_bootstrap_entry_is_ignored(entry: Entry) -> None:
     table = Table(logs=dict(EMPTY))
-    assert table.receive("n2", "n1", Founding(entry)) == []
+    assert table.receive("n2", "n1", BootstrapEntry(entry)) == []
     assert table["n1"].configuration is None
 
 
 def test_entry_1_is_acknowledged_when_it_is_durable() -> None:
     table = Table(logs=dict(EMPTY))
-    effects = table.receive("n1", "n2", Founding(first_entry(table.names)))
+    effects = table.receive("n1", "n2", BootstrapEntry(first_entry(table.names)))
     assert isinstance(effects[0], Persist)
     assert effects[0].hard_state == HardState(1, None)
     sends = [effect for effect in effects if isinstance(effect, Send)]
@@ -178,8 +178,8 @@ def test_first_campaign_waits_until_a_majority_has_entry_1() -> None:
 def test_store_missing_from_its_configuration_does_not_campaign() -> None:
     names = ("n1", "n2", "n3")
     config = CoreConfig(id="n1", store_id="f" * 32, peers=names)
-    core = Core(config, Recovered(HardState(1, None), log_of(names, [1])), FixedDice(1), 0)
-    assert not core.votes
+    core = Core(config, Recovered(HardState(1, None), log_of(names, [1])), FixedRng(1), 0)
+    assert not core.is_voter
     for _ in range(20):
         core.step(Tick(core.next_deadline_ns()))
     assert core.role == "follower"
@@ -200,7 +200,7 @@ def test_replacement_for_corrupt_store_does_not_bootstrap(retired: str) -> None:
 
 def test_bootstrap_messages_from_unknown_senders_are_ignored() -> None:
     table = Table(logs=dict(EMPTY))
-    assert table.step("n1", Received(0, "n7", FoundingQuestion("f" * 32), "f" * 32)) == []
+    assert table.step("n1", Received(0, "n7", BootstrapRequest("f" * 32), "f" * 32)) == []
 
 
 def test_single_replica_bootstraps_alone() -> None:

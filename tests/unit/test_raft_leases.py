@@ -8,11 +8,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from raft.configuration import Configurations
+from raft.configuration import ConfigurationHistory
 from raft.effects import Committed, Effect, ReadReady, ReadRefused, Role, RoleChanged
-from raft.events import Event, HandOver, Persisted, ReadRequested, Tick
-from raft.leases import Leases
-from raft.messages import CONFIGURATION, Append, Configuration, Entry, ReadAnswer, ReadQuestion, encode_configuration
+from raft.events import Event, TransferLeadership, Persisted, ReadRequested, Tick
+from raft.leases import LeaderLease
+from raft.messages import (
+    CONFIGURATION,
+    Append,
+    Configuration,
+    Entry,
+    ReadIndexResponse,
+    ReadIndexRequest,
+    encode_configuration,
+)
 from tests.support.raft_table import MS, T, Table, store_of
 
 LEASE = 4 * T
@@ -126,7 +134,7 @@ def test_transfer_releases_the_lease_so_the_successor_does_not_wait() -> None:
     table.propose("n1", b"x")
     table.settle()
     assert read(table, "n1", 1) == [ReadReady(1, table["n1"].commit_index, by_lease=True)]
-    table.step("n1", HandOver(table.now, 1, "n2"))
+    table.step("n1", TransferLeadership(table.now, 1, "n2"))
     assert ReadReady not in [type(effect) for effect in read(table, "n1", 2)]
     table.settle()
     assert table["n2"].role is Role.LEADER
@@ -146,7 +154,7 @@ def test_leader_writes_its_lease_setting_into_the_configuration() -> None:
 
 
 def test_while_a_change_of_the_lease_is_not_committed_both_count() -> None:
-    held = Configurations()
+    held = ConfigurationHistory()
 
     def entry(index: int, lease_ns: int) -> Entry:
         voters = {"n1": store_of("n1")}
@@ -176,15 +184,15 @@ def test_lost_read_request_is_retried_and_response_covers_earlier_ones() -> None
     table.elect("n1")
     read(table, "n2", 1)
     ((_, _, lost),) = table.take()
-    assert isinstance(lost, ReadQuestion)
+    assert isinstance(lost, ReadIndexRequest)
     read(table, "n2", 2)
     table.take()
     table.tick("n2")
     ((_, to, again),) = table.take()
-    assert (to, type(again)) == ("n1", ReadQuestion)
-    table.receive("n1", "n2", ReadAnswer(2, lost.number - 1, 2))
+    assert (to, type(again)) == ("n1", ReadIndexRequest)
+    table.receive("n1", "n2", ReadIndexResponse(2, lost.number - 1, 2))
     assert not table.seen("n2", ReadReady), "an answer to a former life of the process"
-    table.receive("n1", "n2", ReadAnswer(2, again.number, 2))  # type: ignore[union-attr]
+    table.receive("n1", "n2", ReadIndexResponse(2, again.number, 2))  # type: ignore[union-attr]
     assert [effect.id for effect in table.seen("n2", ReadReady)] == [1, 2]
 
 
@@ -202,7 +210,7 @@ def test_follower_reads_fail_or_move_when_the_leader_changes() -> None:
     table.take()
     table.receive("n1", "n3", Append(9, 0, 0, 0, 0, ()))
     table.sync()
-    assert [to for _, to, message in table.mail if isinstance(message, ReadQuestion)] == ["n1"]
+    assert [to for _, to, message in table.mail if isinstance(message, ReadIndexRequest)] == ["n1"]
 
 
 # -- clocks that drift -----------------------------------------------------------------------------
@@ -277,7 +285,7 @@ class Drifting(Table):
         elif what == 4 and self.paused.get(name, 0) <= self.now:
             self.start(name)
         elif what == 5 and self.paused.get(name, 0) <= self.now:
-            self.step(name, HandOver(0, 1))
+            self.step(name, TransferLeadership(0, 1))
 
 
 def test_no_read_by_lease_misses_what_was_acknowledged_before() -> None:
@@ -289,12 +297,12 @@ def test_no_read_by_lease_misses_what_was_acknowledged_before() -> None:
 
 
 def test_skipping_the_lease_wait_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Leases.take_office
+    original = LeaderLease.on_elected
 
-    def take_office(self: Leases) -> None:
+    def take_office(self: LeaderLease) -> None:
         original(self)
         self._state.commits_from_ns = 0
 
-    monkeypatch.setattr(Leases, "take_office", take_office)
+    monkeypatch.setattr(LeaderLease, "on_elected", take_office)
     with pytest.raises(AssertionError, match="was acknowledged"):
         [Drifting(seed).run(600) for seed in range(150)]

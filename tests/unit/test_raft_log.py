@@ -62,7 +62,7 @@ def test_an_entry_that_does_not_follow_the_end_is_refused() -> None:
 )
 def test_a_message_takes_what_fits_and_at_least_one_entry(bytes_max: int, after: int, last: int) -> None:
     log = Log(_entries(1, 1, 1, 1, 1, data=b"x" * 100))  # 124 bytes each
-    assert log.fitting(after, bytes_max) == last
+    assert log.last_fitting_index(after, bytes_max) == last
 
 
 def test_runs_of_terms_are_found_by_bisection() -> None:
@@ -87,7 +87,7 @@ def test_log_can_start_after_a_base() -> None:
 
 def test_hash_samples_cover_short_ranges_fully_and_long_ones_every_64th() -> None:
     log = Log(_entries(*[1] * 300))
-    assert [index for index, _ in log.marks(3, 10)] == list(range(3, 11))
-    assert [index for index, _ in log.marks(3, 200)] == [64, 128, 192, 200]
-    assert [index for index, _ in log.marks(64, 128)] == [64, 128]
-    assert log.marks(5, 5) == ((5, log.hash_at(5)),)
+    assert [index for index, _ in log.sample_hashes(3, 10)] == list(range(3, 11))
+    assert [index for index, _ in log.sample_hashes(3, 200)] == [64, 128, 192, 200]
+    assert [index for index, _ in log.sample_hashes(64, 128)] == [64, 128]
+    assert log.sample_hashes(5, 5) == ((5, log.hash_at(5)),)

@@ -18,7 +18,7 @@ from raft.messages import (
     AppendReply,
     Configuration,
     Entry,
-    FoundingQuestion,
+    BootstrapRequest,
     HardState,
     JoinRequest,
     VoteReply,
@@ -58,7 +58,7 @@ def pass_time(table: Table, *names: str, beats: int = 1, until: Callable[[], boo
             return
         table.now += T // 4
         for name in names or table.names:
-            if table[name].role is Role.LEADER or table[name].learns or table[name].configuration is None:
+            if table[name].role is Role.LEADER or table[name].is_learner or table[name].configuration is None:
                 table.tick(name, table.now)
         table.settle(names or table.names)
 
@@ -80,7 +80,7 @@ def test_a_wiped_replica_comes_back_as_learner_and_then_as_voter() -> None:
     assert history(table, "n1") == [LEAVING, LEARNING, RETURNING, RETURNED]
     pass_time(table)
     assert [table[name].configuration for name in table.names] == [RETURNED] * 3
-    assert table["n3"].votes
+    assert table["n3"].is_voter
     assert len({table[name].log.hash_at(table["n1"].last_index) for name in table.names}) == 1
 
 
@@ -201,12 +201,12 @@ def test_an_empty_replica_takes_entries_only_after_an_admission_of_its_store() -
     table.receive("n1", "n3", Admission(D))
     table.receive("n1", "n3", append)
     assert table["n3"].last_index == 1
-    assert table["n3"].learns
+    assert table["n3"].is_learner
 
 
 def test_the_stores_of_a_configuration_are_admitted_without_entry_1() -> None:
     table = formed(LEAVING, LEARNING)
-    table.receive("n3", "n2", FoundingQuestion(D), D)
+    table.receive("n3", "n2", BootstrapRequest(D), D)
     assert [mail[2] for mail in table.take()] == [Admission(D)]
 
 
@@ -387,10 +387,10 @@ def test_a_configuration_counts_when_it_is_appended_and_no_longer_when_it_is_tru
 
 def test_demoted_voter_stops_campaigning() -> None:
     table = formed(LEAVING, LEARNING, RETURNING)
-    assert table["n3"].votes
+    assert table["n3"].is_voter
     table.receive("n2", "n3", Append(2, 3, 1, 3, 1, (Entry(2, 4, 0, b""),)))
     assert table["n3"].configuration == LEARNING
-    assert not table["n3"].votes
+    assert not table["n3"].is_voter
 
 
 def test_a_leader_that_is_not_in_the_new_configuration_steps_down_once_it_is_committed() -> None:
@@ -437,7 +437,7 @@ def test_joint_configuration_without_autoleave_persists() -> None:
     core._replication.reconfigure(held)
     pass_time(table)
     assert (core.configuration, core.commit_index) == (held, core.last_index)
-    assert table["n3"].votes
+    assert table["n3"].is_voter
     core._replication.reconfigure(leave_joint(held))
     pass_time(table)
     assert leave_joint(held) in history(table, "n3")

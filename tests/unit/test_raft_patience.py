@@ -8,21 +8,21 @@ from hypothesis import strategies as st
 
 from raft.effects import TimeoutChanged
 from raft.messages import AppendReply
-from raft.patience import SAMPLES, Patience
+from raft.patience import SAMPLES, AdaptiveTimeout
 from tests.support.raft_table import MS, T, Table
 
 LEAST, MOST = 160 * MS, 1280 * MS
 
 
-def measured(patience: Patience, took_ms: float, times: int, *, every_ms: int = 40, since_ms: int = 0) -> int:
+def measured(patience: AdaptiveTimeout, took_ms: float, times: int, *, every_ms: int = 40, since_ms: int = 0) -> int:
     """Returns the time after the last one, in milliseconds."""
     for number in range(times):
-        patience.measured(int(took_ms * MS), (since_ms + number * every_ms) * MS)
+        patience.observe(int(took_ms * MS), (since_ms + number * every_ms) * MS)
     return since_ms + times * every_ms
 
 
 def test_timeout_grows_at_once_and_shrinks_after_a_hundred_low_samples() -> None:
-    patience = Patience(LEAST, MOST)
+    patience = AdaptiveTimeout(LEAST, MOST)
     now = measured(patience, 110, 1)
     assert patience.timeout_ns == 220 * MS
     now = measured(patience, 10, SAMPLES - 1, since_ms=now)
@@ -32,7 +32,7 @@ def test_timeout_grows_at_once_and_shrinks_after_a_hundred_low_samples() -> None
 
 
 def test_one_sample_at_most_doubles_the_timeout() -> None:
-    patience = Patience(LEAST, MOST)
+    patience = AdaptiveTimeout(LEAST, MOST)
     measured(patience, 60_000, 1)
     assert patience.timeout_ns == 2 * LEAST
     measured(patience, 60_000, 9)
@@ -40,7 +40,7 @@ def test_one_sample_at_most_doubles_the_timeout() -> None:
 
 
 def test_measurements_that_come_in_a_burst_count_as_one() -> None:
-    patience = Patience(LEAST, MOST)
+    patience = AdaptiveTimeout(LEAST, MOST)
     measured(patience, 110, 1)
     measured(patience, 1, 10 * SAMPLES, every_ms=0, since_ms=1000)
     assert patience.timeout_ns == 220 * MS
@@ -48,10 +48,10 @@ def test_measurements_that_come_in_a_burst_count_as_one() -> None:
 
 @given(st.lists(st.integers(0, 10_000), max_size=400))
 def test_timeout_stays_in_bounds_and_at_most_doubles_or_halves(took_ms: list[int]) -> None:
-    patience = Patience(LEAST, MOST)
+    patience = AdaptiveTimeout(LEAST, MOST)
     for number, took in enumerate(took_ms):
         before = patience.timeout_ns
-        changed = patience.measured(took * MS, number * 40 * MS)
+        changed = patience.observe(took * MS, number * 40 * MS)
         assert LEAST <= patience.timeout_ns <= MOST
         assert before <= 2 * patience.timeout_ns
         assert patience.timeout_ns <= 2 * before

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from raft.effects import Appended, Apply, Committed, ProposalAppended, Send
 from raft.messages import COMMAND, Append, AppendReply, Entry, HardState
-from raft.progress import Pace, Progress
+from raft.progress import ProgressState, Progress
 from tests.support.raft_table import T, Table, store_of
 
 # Figure 7 of the paper: the leader of term 8, and six logs it may meet.
@@ -340,12 +340,12 @@ def test_durable_entries_are_reported_once_after_the_write() -> None:
 def test_stale_rejection_changes_nothing() -> None:
     progress = Progress(10, 0, store_of("n2"))
     progress.acknowledged(9)
-    assert progress.pace is Pace.REPLICATE
-    assert progress.is_stale_refusal(9)
-    assert not progress.is_stale_refusal(10)
-    progress.back_up(4, 10)
-    assert (progress.pace, progress.next, progress.match) == (Pace.PROBE, 10, 9)
-    assert progress.is_stale_refusal(12)
+    assert progress.state is ProgressState.REPLICATE
+    assert progress.is_stale_rejection(9)
+    assert not progress.is_stale_rejection(10)
+    progress.become_probe(4, 10)
+    assert (progress.state, progress.next, progress.match) == (ProgressState.PROBE, 10, 9)
+    assert progress.is_stale_rejection(12)
 
 
 def test_match_never_falls_and_stays_below_next() -> None:

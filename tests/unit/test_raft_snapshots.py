@@ -9,7 +9,7 @@ from raft.effects import Apply, Committed, Installed, Persist, Restore, Send, Se
 from raft.errors import ProtocolViolation
 from raft.events import ApplyDone, ChangeMembers, ChunkTaken, Persisted, SnapshotLost, SnapshotReceived, SnapshotTaken
 from raft.messages import Append, AppendReply, Snapshot, SnapshotChunk, SnapshotHeader, SnapshotReply
-from raft.progress import Pace
+from raft.progress import ProgressState
 from tests.support.raft_table import T, Table
 
 SIZE = 1000
@@ -96,7 +96,7 @@ def test_lagging_follower_is_probed_and_then_sent_chunks() -> None:
     table, snapshot = behind(own=[1, 1])
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     progress = table["n1"].progress["n2"]
-    assert progress.pace is Pace.SNAPSHOT
+    assert progress.state is ProgressState.SNAPSHOT
     questions = sends(table.effects["n1"], SnapshotChunk)
     assert [each.message for each in questions] == [SnapshotChunk(2, snapshot.id, 0, b"")]
     effects = table.receive("n2", "n1", SnapshotReply(2, snapshot.id, 400))
@@ -110,7 +110,7 @@ def test_lagging_follower_is_probed_and_then_sent_chunks() -> None:
     table.propose("n1", b"later")
     assert not [each for each in sends(table.effects["n1"], Append) if each.to == "n2" and each.message.entries]
     table.receive("n2", "n1", AppendReply(2, True, 8, 0, 0, 0))
-    assert progress.pace is Pace.REPLICATE
+    assert progress.state is ProgressState.REPLICATE
     assert progress.next == table["n1"].last_index + 1, "and the entries behind it follow at once"
 
 
@@ -133,7 +133,7 @@ def test_returning_follower_is_probed_at_once() -> None:
     for _ in range(60):
         table.beat("n1")
         table.receive("n3", "n1", AppendReply(2, True, 9, 0, 0, 0))
-    assert table["n1"].progress["n2"].patience_ns > 4 * T
+    assert table["n1"].progress["n2"].chunk_timeout_ns > 4 * T
     effects = table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
     assert len(sends(effects, SnapshotChunk)) == 1
 
@@ -274,7 +274,7 @@ def test_replica_absent_since_bootstrap_catches_up_by_snapshot() -> None:
     table.sync("n3")
     table.step("n3", SnapshotReceived(table.now, snapshot))
     assert table["n3"].configuration == table["n1"].configuration
-    assert table["n3"].votes
+    assert table["n3"].is_voter
 
 
 def test_chunks_are_rate_limited() -> None:
@@ -302,7 +302,7 @@ def test_a_snapshot_slower_than_the_log_still_arrives() -> None:
     table, _ = behind(own=[1, 1], snapshot_entries=1)
     leader, arrived = table["n1"], 0
     table.receive("n2", "n1", AppendReply(2, False, 8, 0, 3, 0))
-    while leader.progress["n2"].pace is Pace.SNAPSHOT:
+    while leader.progress["n2"].state is ProgressState.SNAPSHOT:
         arrived += 1
         assert arrived < 8, "it never ends"
         sent = leader.progress["n2"].snapshot

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raft.effects import HandedOver, HandOverRefused, ProposalAppended, ProposalRefused, RoleChanged
-from raft.events import HandOver
+from raft.effects import LeadershipTransferred, TransferRefused, ProposalAppended, ProposalRefused, RoleChanged
+from raft.events import TransferLeadership
 from raft.messages import Append, AppendReply, Configuration, JoinRequest, RefetchRequest, TimeoutNow, VoteRequest
 from tests.support.raft_table import T, Table
 
@@ -15,7 +15,7 @@ def led(*names: str, **config: int) -> Table:
 
 
 def hand_over(table: Table, name: str, to: str | None = None) -> None:
-    table.step(name, HandOver(table.now, 7, to))
+    table.step(name, TransferLeadership(table.now, 7, to))
 
 
 def test_up_to_date_voter_gets_timeout_now_and_becomes_leader() -> None:
@@ -26,7 +26,7 @@ def test_up_to_date_voter_gets_timeout_now_and_becomes_leader() -> None:
     table.settle()
     assert table["n3"].role == "leader"
     assert table["n3"].term == term + 1
-    assert table.seen("n1", HandedOver) == [HandedOver(7, "n3")]
+    assert table.seen("n1", LeadershipTransferred) == [LeadershipTransferred(7, "n3")]
     stood = next(effect for effect in table.seen("n3", RoleChanged) if effect.term == term + 1)
     assert stood.why == "n1 hands its leadership over"
 
@@ -66,13 +66,13 @@ def test_proposals_are_blocked_during_transfer_and_resume_after_timeout() -> Non
     table.propose("n1", b"x")
     assert [effect.code for effect in table.seen("n1", ProposalRefused)] == ["handing-over"]
     started = table.now
-    while not table.seen("n1", HandOverRefused):
+    while not table.seen("n1", TransferRefused):
         table.beat("n1")
         table.deliver(lambda sender, to, message: not isinstance(message, TimeoutNow))
         table.sync()
         table.deliver()
         assert table.now <= started + T + T // 4, "it is bounded by an election timeout"
-    assert table.seen("n1", HandOverRefused) == [HandOverRefused(7, "no-successor", "n1")]
+    assert table.seen("n1", TransferRefused) == [TransferRefused(7, "no-successor", "n1")]
     assert table["n1"].role == "leader"
     table.propose("n1", b"y")
     assert len(table.seen("n1", ProposalAppended)) == 1
@@ -87,13 +87,13 @@ def test_transfer_deadline_schedules_a_tick() -> None:
 def test_follower_rejects_transfer_request() -> None:
     table = led()
     hand_over(table, "n2")
-    assert table.seen("n2", HandOverRefused) == [HandOverRefused(7, "not-leader", "n1")]
+    assert table.seen("n2", TransferRefused) == [TransferRefused(7, "not-leader", "n1")]
 
 
 def test_sole_voter_cannot_transfer() -> None:
     table = led("n1")
     hand_over(table, "n1")
-    assert table.seen("n1", HandOverRefused) == [HandOverRefused(7, "no-successor", "n1")]
+    assert table.seen("n1", TransferRefused) == [TransferRefused(7, "no-successor", "n1")]
 
 
 def test_a_voter_that_is_silent_or_unknown_is_no_successor() -> None:
@@ -103,7 +103,7 @@ def test_a_voter_that_is_silent_or_unknown_is_no_successor() -> None:
         table.settle(("n1", "n2"))
     for to in ("n3", "n9", "n1"):
         hand_over(table, "n1", to)
-    assert [effect.code for effect in table.seen("n1", HandOverRefused)] == ["no-successor"] * 3
+    assert [effect.code for effect in table.seen("n1", TransferRefused)] == ["no-successor"] * 3
     hand_over(table, "n1")
     assert ("n1", "n2", TimeoutNow(table["n1"].term)) in table.mail
 
@@ -115,15 +115,15 @@ def test_a_learner_is_no_successor() -> None:
         Configuration("c" * 32, 1, {n: table.stores[n] for n in ("n1", "n2")}, {"n3": table.stores["n3"]}),
     )
     hand_over(table, "n1", "n3")
-    assert [effect.code for effect in table.seen("n1", HandOverRefused)] == ["no-successor"]
+    assert [effect.code for effect in table.seen("n1", TransferRefused)] == ["no-successor"]
 
 
 def test_concurrent_requests_share_one_transfer() -> None:
     table = led()
     hand_over(table, "n1", "n2")
-    table.step("n1", HandOver(table.now, 8, "n3"))
+    table.step("n1", TransferLeadership(table.now, 8, "n3"))
     table.settle()
-    assert table.seen("n1", HandedOver) == [HandedOver(7, "n2"), HandedOver(8, "n2")]
+    assert table.seen("n1", LeadershipTransferred) == [LeadershipTransferred(7, "n2"), LeadershipTransferred(8, "n2")]
 
 
 def test_timeout_now_from_an_earlier_term_is_ignored() -> None:
@@ -187,7 +187,7 @@ def test_configuration_does_not_change_during_transfer() -> None:
         assert table["n1"].last_index == 2, "the no-op of its term came last"
     for _ in range(2):
         pass_a_beat()
-    assert table.seen("n1", HandOverRefused)
+    assert table.seen("n1", TransferRefused)
     assert table["n1"].last_index > 2, "the replacement was due, and comes when the log is open again"
 
 

@@ -8,15 +8,15 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler import commands
-from scheduler.engine.drafts import draft
-from scheduler.rehearsal import rehearse
+from scheduler.engine.drafts import make_plan
+from scheduler.rehearsal import dry_run
 from tests.support.scheduler_world import job
 from tests.unit.test_rollout_steps import WEB, Cluster, deployed, web
 
 
 def plan(cluster: Cluster, spec: Any) -> dict[str, Any]:
     digest = cluster.state.digest()
-    told = rehearse(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms))
+    told = dry_run(cluster.state.freeze(), commands.SubmitJob(spec, "plan", -1, cluster.now_ms))
     assert cluster.state.digest() == digest, "a plan changes nothing"
     return told
 
@@ -53,7 +53,7 @@ def test_preemption_victims_are_listed() -> None:
     assert told["waiting"] == 0
     assert told["places"] == [{"allocation": "default/urgent.0", "node": "a1"}]
     cluster.submit(urgent)
-    (made,) = draft(cluster.state, cluster.now_ms).placements
+    (made,) = make_plan(cluster.state, cluster.now_ms).placements
     assert told["stops"] == [{"allocation": name, "node": "a1"} for name, _ in made.victims or ()] != []
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from scheduler.api.ready import unready
-from scheduler.roster import Row
+from scheduler.api.ready import not_ready_reason
+from scheduler.roster import ReplicaStatus
 from skerry.dev.target import RemoteCluster
 from skerry.errors import NoProcessControl, exit_code
 
@@ -63,12 +63,12 @@ async def test_every_process_fault_is_rejected_with_a_hint(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("row", "why"),
     [
-        (Row("n1", "follower", 2, "n2", 7, 7), ""),
-        (Row("n1", "leader", 2, "n1", 7, 7), ""),
-        (Row("n1", "pre-candidate", 2, None, 7, 7), "knows no leader"),
-        (Row("n1", "follower", 2, "n2", 7, 5), "applied 5 of 7"),
-        (Row("n1", "follower", 0, "n2", 0, 0), "applied nothing"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 7), ""),
+        (ReplicaStatus("n1", "leader", 2, "n1", 7, 7), ""),
+        (ReplicaStatus("n1", "pre-candidate", 2, None, 7, 7), "knows no leader"),
+        (ReplicaStatus("n1", "follower", 2, "n2", 7, 5), "applied 5 of 7"),
+        (ReplicaStatus("n1", "follower", 0, "n2", 0, 0), "applied nothing"),
     ],
 )
-def test_ready_means_a_leader_is_known_and_everything_committed_is_applied(row: Row, why: str) -> None:
-    assert unready(row) == "" if not why else why in unready(row)
+def test_ready_means_a_leader_is_known_and_everything_committed_is_applied(row: ReplicaStatus, why: str) -> None:
+    assert not_ready_reason(row) == "" if not why else why in not_ready_reason(row)

@@ -8,8 +8,8 @@ import pytest
 
 from scheduler.commands import Run, StartRuns
 from scheduler.explain import explain
-from scheduler.model import Exit, RestartPolicy, Timetable
-from scheduler.state import State
+from scheduler.model import Exit, RestartPolicy, CronSchedule
+from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.unit.test_checkers_on_state import Told
 
@@ -25,7 +25,7 @@ def lost_on_a1(**spec: Any) -> tuple[Told, int]:
     world.plan(world.at(WEB, "a1"))
     world.runs(WEB)
     world.lose("a1")
-    return world, world.shown(WEB)["epoch"]
+    return world, world.formatted(WEB)["epoch"]
 
 
 def next_run(world: World) -> str:
@@ -48,7 +48,7 @@ def test_replacement_is_placed_and_surplus_copy_is_stopped_on_reconnect() -> Non
     assert world.state.stop_grace_s("a1") is None, "the loss is not delayed by a grace period"
     world.schedule()
     world.runs(WEB)
-    assert (world.shown(WEB)["node"], world.state.job_state("default/web")) == ("a2", "running")
+    assert (world.formatted(WEB)["node"], world.state.job_state("default/web")) == ("a2", "running")
     assert "1 may still be running on lost nodes (a1), 1 will be stopped on reconnect" in reason(world)
     world.register("a1")
     world.report(WEB, "running", node="a1", epoch=old)
@@ -73,7 +73,7 @@ def test_copy_is_kept_if_its_node_returns_before_a_replacement_is_placed() -> No
     world.register("a1")
     assert world.plan(late).refused
     world.runs(WEB)
-    assert (world.shown(WEB)["epoch"], world.state_of(WEB), stops_on_a1(world)) == (old, "running", [])
+    assert (world.formatted(WEB)["epoch"], world.state_of(WEB), stops_on_a1(world)) == (old, "running", [])
 
 
 @pytest.mark.parametrize("end", [OK, BAD])
@@ -111,16 +111,16 @@ def test_attempt_started_with_keep_is_not_replaced_after_the_job_switches_to_rep
 
 def test_pending_replacement_survives_a_snapshot() -> None:
     world, _ = lost_on_a1()
-    restored = State()
+    restored = FSM()
     restored.restore(world.state.index, 1, world.state.freeze().chunks())
-    assert list(restored.books.jobs.by_id["default/web"].waiting.ready()) == [0]
+    assert list(restored.store.jobs.by_id["default/web"].pending.ready()) == [0]
 
 
 def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None:
     world = Told("a1", "a2")
     world.submit(job(on_disconnect="replace", replicas=2, available_min=1, cpu_millicores=2000))
     world.plan(world.at(WEB, "a1"), world.at("default/web.1", "a2"))
-    old = world.shown(WEB)["epoch"]
+    old = world.formatted(WEB)["epoch"]
     world.lose("a1")
     world.schedule()
     world.runs(WEB)
@@ -130,15 +130,17 @@ def test_surplus_copy_does_not_count_for_the_disruption_budget_checker() -> None
     world.report(WEB, "exited", STOPPED, node="a1", epoch=old)
     world.cordon("a1")
     world.submit(job("urgent", cpu_millicores=2000, priority=9))
-    victim = ("default/web.1", world.shown("default/web.1")["epoch"])
+    victim = ("default/web.1", world.formatted("default/web.1")["epoch"])
     assert world.plan(world.at("default/urgent.0", "a2", victims=(victim,))).refused == ()
-    assert world.finding("budgets-kept").ok is True
+    assert world.finding("disruption-budget").ok is True
 
 
 @pytest.mark.parametrize("policy", ["replace", "stop"])
 @pytest.mark.parametrize("restart", [RestartPolicy.ON_FAILURE, RestartPolicy.NEVER])
 def test_run_on_a_dead_node_does_not_block_later_runs(policy: str, restart: RestartPolicy) -> None:
-    world, _ = lost_on_a1(kind="batch", timetable=Timetable("* * * * *"), on_disconnect=policy, restart_policy=restart)
+    world, _ = lost_on_a1(
+        kind="batch", timetable=CronSchedule("* * * * *"), on_disconnect=policy, restart_policy=restart
+    )
     if world.schedule().placed:
         assert next_run(world) == "run-left-out", "the replacement is still running"
         world.ends(WEB)
@@ -147,9 +149,9 @@ def test_run_on_a_dead_node_does_not_block_later_runs(policy: str, restart: Rest
         assert len(world.schedule().placed) == 1
         world.ends(WEB)
         assert world.state.job_state("default/web") == "scheduled"
-    assert world.finding("runs-in-turn").ok is True
+    assert world.finding("concurrency-policy").ok is True
 
 
 def test_run_with_keep_on_a_lost_node_blocks_later_runs() -> None:
-    world, _ = lost_on_a1(kind="batch", timetable=Timetable("* * * * *"), on_disconnect="keep")
+    world, _ = lost_on_a1(kind="batch", timetable=CronSchedule("* * * * *"), on_disconnect="keep")
     assert next_run(world) == "run-left-out"

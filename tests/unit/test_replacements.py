@@ -8,9 +8,9 @@ import pytest
 
 from scheduler.commands import SetNodeTaints
 from scheduler.explain import explain
-from scheduler.model import AT_ONCE, Update
-from scheduler.replacements import SHOWN
-from scheduler.state.rolling import due
+from scheduler.model import AT_ONCE, UpdatePolicy
+from scheduler.replacements import REPLACEMENTS_SHOWN
+from scheduler.state.rolling import rollout_due
 from scheduler.taints import parse_taint
 from skerry.cli import root
 from tests.support.scheduler_world import OOM, STOPPED, World, job
@@ -36,7 +36,7 @@ def told(world: World) -> list[tuple[str, str | None, str]]:
 
 def drain(world: World) -> None:
     world.cordon("a1", "draining")
-    world.apply(due(world.state.books, world.now_ms)[0])
+    world.apply(rollout_due(world.state.store, world.now_ms)[0])
 
 
 def preempt(world: World) -> None:
@@ -66,8 +66,8 @@ def test_first_cause_is_reported_while_stopping_and_after_the_move(happen: Any, 
     assert told(world) == [("a1", "a2", why)]
 
 
-@pytest.mark.parametrize("update", [AT_ONCE, Update(unavailable_max=1)])
-def test_update_is_reported_with_its_version(update: Update) -> None:
+@pytest.mark.parametrize("update", [AT_ONCE, UpdatePolicy(unavailable_max=1)])
+def test_update_is_reported_with_its_version(update: UpdatePolicy) -> None:
     world = on_a1(update=update)
     world.submit(job(env={"V": "2"}, update=update))
     assert told(world) == [("a1", None, "the job was updated to version 2")]
@@ -100,8 +100,8 @@ def test_stop_known_from_a_snapshot_is_reported_by_log_index() -> None:
 
 
 def test_cli_shows_the_latest_replacements(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    world = on_a1(replicas=2 * SHOWN, cpu_millicores=10)
+    world = on_a1(replicas=2 * REPLACEMENTS_SHOWN, cpu_millicores=10)
     drain(world)
     monkeypatch.setattr("skerry.cli.explain.call", lambda *_: explain(world.state, "default/web", world.now_ms))
     assert root.run(["explain", "web", "--address", "http://127.0.0.1:1", "--token", "x"]) == 0
-    assert capsys.readouterr().out.count("its node was drained") == SHOWN
+    assert capsys.readouterr().out.count("its node was drained") == REPLACEMENTS_SHOWN

@@ -7,15 +7,15 @@ import random
 import pytest
 
 from scheduler import commands
-from scheduler.engine.drafts import Drafter
+from scheduler.engine.drafts import Planner
 from scheduler.explain import explain
 from scheduler.model import Gpus
-from scheduler.state.reserving import KEPT_MS, KINDS_MAX, TURN_MS, WAITED_MS, due
+from scheduler.state.reserving import RESERVATION_TTL_MS, KINDS_MAX, TURN_MS, WAITED_MS, reservation_due
 from tests.support.scheduler_world import STOPPED, World, job
 
 
 def live(world: World, name: str) -> int:
-    return world.state.books.jobs.by_id[f"default/{name}"].live
+    return world.state.store.jobs.by_id[f"default/{name}"].live
 
 
 def small(world: World, name: str = "small", replicas: int = 1, **changes: object) -> None:
@@ -24,7 +24,7 @@ def small(world: World, name: str = "small", replicas: int = 1, **changes: objec
 
 def reserved(world: World) -> list[str]:
     """Ask for a reservation, as the leader does; the nodes that are kept."""
-    if (command := due(world.state.books, world.now_ms)) is None:
+    if (command := reservation_due(world.state.store, world.now_ms)) is None:
         return []
     (change,) = world.apply(command).changes
     return list(change[1]["nodes"])
@@ -32,20 +32,20 @@ def reserved(world: World) -> list[str]:
 
 def busy(world: World, *, reserves: bool, steps: int = 100) -> tuple[int | None, int]:
     """Small batches come and end all the time; when the large job runs (seconds), and how many small ones ended."""
-    dice, drafter, ended = random.Random(1), Drafter(world.state), 0
+    rng, planner, ended = random.Random(1), Planner(world.state), 0
     small(world, replicas=250)
-    while placements := drafter.draft(world.now_ms).placements:
+    while placements := planner.plan(world.now_ms).placements:
         world.plan(*placements)
     world.submit(job("large", replicas=2, kind="batch", cpu_millicores=1000, gang=True))
     for second in range(steps):
         world.now_ms += 1000
         running = [item["id"] for item in world.state.job("default/small")["allocations"] if item["state"] == "placed"]
-        for name in dice.sample(running, min(2, len(running))):
+        for name in rng.sample(running, min(2, len(running))):
             world.ends(name)
             ended += 1
         if reserves:
             reserved(world)
-        while placements := drafter.draft(world.now_ms).placements:
+        while placements := planner.plan(world.now_ms).placements:
             assert world.plan(*placements).refused == ()
         if live(world, "large"):
             return second, ended
@@ -99,23 +99,23 @@ def test_reserving_job_is_placed_once_it_fits_and_the_reservation_ends(held):
     assert held.schedule().placed == ()
     held.ends("default/small.3")
     assert [name for name, _, _ in held.schedule().placed] == ["default/large.0"]
-    assert held.state.books.reservations.standing() is None
+    assert held.state.store.reservations.active() is None
 
 
 def test_stopping_the_job_releases_its_reservation(held):
-    drafter = Drafter(held.state)
+    planner = Planner(held.state)
     small(held, "equal")
-    assert drafter.draft(held.now_ms).placements == ()
+    assert planner.plan(held.now_ms).placements == ()
     held.stop("large")
-    assert len(drafter.draft(held.now_ms).placements) == 1
+    assert len(planner.plan(held.now_ms).placements) == 1
 
 
 def test_planning_terminates_during_a_reservation(held):
     """Who needs a port is looked at again whenever anything changes, and that is no change."""
     for number in range(3):
         small(held, f"equal{number}", ports=(80,))
-    drafter = Drafter(held.state)
-    assert [drafter.draft(held.now_ms, limit=4).more for _ in range(4)][-1] is False
+    planner = Planner(held.state)
+    assert [planner.plan(held.now_ms, limit=4).more for _ in range(4)][-1] is False
 
 
 def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
@@ -124,7 +124,7 @@ def test_reservation_ends_when_another_allocation_of_the_job_is_placed(held):
     assert reserved(held) == ["a1"]
     held.register("a3", cpu=1000)
     assert held.plan(held.at("default/large.1", "a3")).placed
-    assert held.state.books.reservations.standing() is None
+    assert held.state.store.reservations.active() is None
 
 
 def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
@@ -132,7 +132,7 @@ def test_reservation_ends_when_a_higher_priority_service_takes_the_node(held):
     held.submit(job("urgent", priority=1))
     assert [name for name, _, _ in held.schedule().placed] == ["default/urgent.0"]
     assert reserved(held) == []
-    assert held.state.books.reservations.standing() is None
+    assert held.state.store.reservations.active() is None
     assert [name for name, _, _ in held.schedule().placed] == ["default/equal.0"]
 
 
@@ -158,7 +158,7 @@ def test_no_reservation_for_a_job_that_is_already_preempting(held):
     assert [kind for kind, _ in held.schedule().changes] == ["preempt"]
     held.now_ms += WAITED_MS
     assert reserved(held) != ["a2"]
-    assert held.state.books.reservations.standing()[0].name == "large"
+    assert held.state.store.reservations.active()[0].name == "large"
 
 
 def test_reservation_ends_when_the_job_preempts_elsewhere(held):
@@ -173,9 +173,9 @@ def test_unsuccessful_reservation_passes_to_another_job(held):
     held.submit(job("later", kind="batch", cpu_millicores=900))
     held.now_ms += WAITED_MS
     assert reserved(held) == []
-    held.now_ms += KEPT_MS
+    held.now_ms += RESERVATION_TTL_MS
     assert reserved(held) == ["a1"]
-    kept = held.state.books.reservations.standing()
+    kept = held.state.store.reservations.active()
     assert kept is not None
     assert kept[0].name == "later"
 

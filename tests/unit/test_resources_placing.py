@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from scheduler import commands
-from scheduler.dimensions import RESOURCES, booked
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.dimensions import RESOURCES, requests_by_name
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.engine.room import NAMES_MAX
 from scheduler.errors import JobFileError
-from scheduler.explain import could_ever_fit, explain
+from scheduler.explain import check_feasible, explain
 from scheduler.jobfile import job_from_object, resolve_object
 from scheduler.model import Capacity, ResolvedJob
-from scheduler.state import State
+from scheduler.state import FSM
 from tests.support.scheduler_world import GIB, STOPPED, World, job
 from tests.support.state_views import whole
 
@@ -36,7 +36,7 @@ def explained(world: World, name: str = "default/web") -> dict[str, Any]:
 def test_job_file_requests_them_next_to_cpu_and_memory() -> None:
     spec = asks({"cpu": 1, "ephemeral-storage": "2Gi", FPGA: 2, DONGLE: "1"})
     assert (spec.storage_bytes, spec.extended) == (2 * GIB, {DONGLE: 1, FPGA: 2})
-    amounts = booked(spec)
+    amounts = requests_by_name(spec)
     assert [amounts.pop(name) for name in (*RESOURCES, DONGLE, FPGA)] == [1000, 64 << 20, 64, 2 * GIB, 1, 2]
     assert amounts == {}
 
@@ -107,7 +107,7 @@ def test_explanation_never_suggests_requesting_zero() -> None:
     world.schedule()
     world.submit(job(extended={FPGA: 1}))
     assert explained(world)["nearest"]["change"] == "free 100m more cpu on a1; add a node with 1 example.com/fpga"
-    verdict = could_ever_fit(world.state, job("more", extended={FPGA: 1}))
+    verdict = check_feasible(world.state, job("more", extended={FPGA: 1}))
     assert verdict is not None
     assert verdict["reason"] == "no node could ever hold it, even empty: 1 fail example.com/fpga"
     assert verdict["nearest"]["change"] == "add a node with 1 example.com/fpga"
@@ -157,11 +157,11 @@ def test_udp_ports_imply_the_host_network() -> None:
 
 def test_newly_advertised_resource_unblocks_its_job() -> None:
     world = World("a1")
-    kept = Drafter(world.state)
+    kept = Planner(world.state)
     world.submit(job(extended={FPGA: 1}))
-    assert kept.draft(world.now_ms).blocked == ("default/web",)
+    assert kept.plan(world.now_ms).blocked == ("default/web",)
     world.register("a2", extended={FPGA: 1})
-    (placement,) = kept.draft(world.now_ms).placements
+    (placement,) = kept.plan(world.now_ms).placements
     assert placement.node == "a2"
 
 
@@ -176,18 +176,18 @@ def test_unused_resource_names_free_their_slots() -> None:
     world.submit(job(extended={"x.io/r0-0": 1}))
     world.schedule()
     assert world.register("a0", extended={f"x.io/s{each}": 1 for each in range(15)}).outcome == "updated"
-    again = State()
+    again = FSM()
     again.restore(world.state.index, 1, world.state.freeze().chunks())
-    assert again.books.nodes.room.resources != world.state.books.nodes.room.resources
+    assert again.store.nodes.capacities.resources != world.state.store.nodes.capacities.resources
     assert whole(again) == whole(world.state)
     for state in (world.state, again):
-        assert not state.books.nodes.room.admits(None, [FPGA]), "what an attempt still holds counts"
-        assert state.books.nodes.room.admits(None, ["x.io/r0-0"])
+        assert not state.store.nodes.capacities.can_track(None, [FPGA]), "what an attempt still holds counts"
+        assert state.store.nodes.capacities.can_track(None, ["x.io/r0-0"])
     world.stop()
     world.ends("default/web.0", STOPPED)
     assert world.register("late", extended={FPGA: 1}).outcome == "registered"
     world.submit(job("next", extended={FPGA: 1}))
-    assert [placement.node for placement in draft(world.state, world.now_ms).placements] == ["late"]
+    assert [placement.node for placement in make_plan(world.state, world.now_ms).placements] == ["late"]
 
 
 def test_returning_resource_name_keeps_its_slot() -> None:
@@ -204,14 +204,14 @@ def test_lower_priority_is_preempted_for_an_extended_resource() -> None:
     world.submit(job("low", extended={FPGA: 1}))
     world.schedule()
     world.submit(job("high", extended={FPGA: 1}, priority=5))
-    (placement,) = draft(world.state, world.now_ms).placements
+    (placement,) = make_plan(world.state, world.now_ms).placements
     assert [name for name, _ in placement.victims or ()] == ["default/low.0"]
 
 
 def test_older_data_decodes_as_no_request() -> None:
     node = commands.RegisterNode("a1", "i1", "b1", Capacity(1000, GIB, 100), "full", "", "10.0.0.1", 1)
     submit = commands.SubmitJob(job(), "r1", -1, 1)
-    world, old = State(), State()
+    world, old = FSM(), FSM()
     for index, command in enumerate((node, submit), 1):
         version, fields = msgspec.msgpack.decode(commands.encode(command))
         assert version == 1, "what needs none of it is understood by older programs"
@@ -242,8 +242,8 @@ def test_new_resources_raise_the_command_version(command: commands.Command) -> N
 
 def test_request_for_an_unknown_resource_is_its_own_class() -> None:
     world = World("a1")
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     world.submit(job("plain"))
-    assert len(drafter.draft(world.now_ms).placements) == 1
+    assert len(planner.plan(world.now_ms).placements) == 1
     world.submit(job("special", extended={"example.com/fpga": 1}))
-    assert [each.allocation for each in drafter.draft(world.now_ms).placements] == ["default/plain.0"]
+    assert [each.allocation for each in planner.plan(world.now_ms).placements] == ["default/plain.0"]

@@ -36,12 +36,12 @@ def test_the_order_of_owners_and_repetitions_do_not_matter() -> None:
 def test_empty_ring_has_no_owner() -> None:
     ring = Ring([])
     assert ring.owner("a1") is None
-    assert ring.numbers_at(positions(["a1", "a2"])).tolist() == [-1, -1]
+    assert ring.owner_indexes_at(positions(["a1", "a2"])).tolist() == [-1, -1]
 
 
 def test_vectorized_lookup_matches_single_lookups() -> None:
     ring = Ring(NAMES[:5])
-    numbers = ring.numbers_at(positions(KEYS)).tolist()
+    numbers = ring.owner_indexes_at(positions(KEYS)).tolist()
     assert [ring.owners[number] for number in numbers] == list(owners_of(ring).values())
 
 

@@ -10,19 +10,19 @@ from typing import Any
 from structlog import get_logger
 
 from scheduler.commands import RollOut, decode
-from scheduler.model import Update
-from scheduler.roller import JOBS_AT_ONCE, Roller
+from scheduler.model import UpdatePolicy
+from scheduler.roller import JOBS_PER_BATCH, DeploymentController
 from tests.support.scheduler_world import STOPPED, World, job
 from tests.support.virtual_loop import run_virtually
 
 
 def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
-    names = [f"j{number:03}" for number in range(2 * JOBS_AT_ONCE + 1)]
+    names = [f"j{number:03}" for number in range(2 * JOBS_PER_BATCH + 1)]
     world = World("a1", cpu=1000 * len(names), memory=1 << 40, pids=100 * len(names))
 
     def submit(version: str) -> None:
         for name in names:
-            world.submit(job(name, replicas=2, env={"V": version}, update=Update(unavailable_max=1)))
+            world.submit(job(name, replicas=2, env={"V": version}, update=UpdatePolicy(unavailable_max=1)))
 
     def run() -> None:
         while placed := world.schedule().placed:
@@ -45,11 +45,13 @@ def test_many_rollouts_advance_in_batches_and_none_is_skipped() -> None:
 
     async def main() -> None:
         consensus: Any = SimpleNamespace(propose=propose)
-        roller = Roller(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms + 1, log=get_logger())
+        roller = DeploymentController(
+            consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms + 1, log=get_logger()
+        )
         task = asyncio.create_task(roller.run())
         await asyncio.sleep(1.0)
         task.cancel()
 
     run_virtually(main())
-    assert [len(jobs) for jobs in stepped] == [JOBS_AT_ONCE, JOBS_AT_ONCE, 1]
+    assert [len(jobs) for jobs in stepped] == [JOBS_PER_BATCH, JOBS_PER_BATCH, 1]
     assert sorted(chain.from_iterable(stepped)) == [f"default/{name}" for name in names]

@@ -8,27 +8,35 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from chaos.breaks import in_force
+from chaos.breaks import apply_mutations
 from scheduler import commands
 from scheduler.errors import JobFileError
 from scheduler.jobfile import resolve_object
-from scheduler.model import AT_ONCE, LabelSelector, Neighbours, NeighbourTerm, ResolvedJob, Rules, Update
+from scheduler.model import (
+    AT_ONCE,
+    LabelSelector,
+    PodAffinityRules,
+    PodAffinityTerm,
+    ResolvedJob,
+    PlacementRules,
+    UpdatePolicy,
+)
 from scheduler.state import JobResult
-from scheduler.state.rolling import REVISIONS_KEPT, due
+from scheduler.state.rolling import REVISIONS_KEPT, rollout_due
 from tests.support.scheduler_world import BAD, OK, STOPPED, World, job
 from tests.support.state_views import whole
 from tests.unit.test_checkers_on_state import Told
 
-ROLLING = Update(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
+ROLLING = UpdatePolicy(unavailable_max=1, ready_ms=5_000, deadline_ms=60_000)
 WEB = "default/web"
 
 
 class Cluster(World):
     """A world whose nodes do what they are told at once, and whose leader looks after rollouts."""
 
-    def look(self) -> Any:
+    def evaluate(self) -> Any:
         """Propose what is due, as the leader does; returns the command."""
-        command, _ = due(self.state.books, self.now_ms)
+        command, _ = rollout_due(self.state.store, self.now_ms)
         if command is not None:
             self.apply(command)
             self.restart()
@@ -44,7 +52,7 @@ class Cluster(World):
     def nodes_act(self, *, broken: str = "") -> None:
         """Nodes end what they shall stop and start what they shall run; the program `broken` ends by itself."""
         self.schedule()
-        for node in list(self.state.books.nodes.names):
+        for node in list(self.state.store.nodes.names):
             assigned, stops = self.state.desired_for(node)
             for stop in stops:
                 self.report(stop.allocation, "exited", STOPPED, node=node, epoch=stop.epoch)
@@ -56,14 +64,14 @@ class Cluster(World):
 
     def settle(self, *, broken: str = "", seconds: int = 60) -> None:
         for _ in range(seconds):
-            self.look()
+            self.evaluate()
             self.nodes_act(broken=broken)
             self.now_ms += 1_000
 
     def versions(self) -> dict[str, str]:
         """What runs, by allocation, as the nodes are told."""
         told = {}
-        for node in self.state.books.nodes.names:
+        for node in self.state.store.nodes.names:
             for one in self.state.desired_for(node)[0]:
                 told[one.allocation] = one.workload.env.get("V", "")
         return dict(sorted(told.items()))
@@ -80,8 +88,8 @@ class Cluster(World):
 
 
 def web(version: str, replicas: int = 4, **update: Any) -> ResolvedJob:
-    values = {name: getattr(ROLLING, name) for name in Update.__struct_fields__}
-    return job(env={"V": version}, replicas=replicas, update=Update(**(values | update)))
+    values = {name: getattr(ROLLING, name) for name in UpdatePolicy.__struct_fields__}
+    return job(env={"V": version}, replicas=replicas, update=UpdatePolicy(**(values | update)))
 
 
 def deployed(replicas: int = 4, **update: Any) -> Cluster:
@@ -100,15 +108,15 @@ def test_a_new_revision_replaces_one_at_a_time_and_waits_until_it_is_ready() -> 
     cluster.nodes_act()
     assert cluster.versions()[f"{WEB}.0"] == "2"
     cluster.now_ms += 4_999
-    assert cluster.look() is None, "it has not run for long enough"
-    assert due(cluster.state.books, cluster.now_ms)[1] == cluster.now_ms + 1
+    assert cluster.evaluate() is None, "it has not run for long enough"
+    assert rollout_due(cluster.state.store, cluster.now_ms)[1] == cluster.now_ms + 1
     cluster.now_ms += 1
-    cluster.look()
+    cluster.evaluate()
     assert f"{WEB}.1" not in cluster.versions()
     cluster.settle(seconds=30)
     assert set(cluster.versions().values()) == {"2"}
     assert cluster.rollout() == {"phase": "done", "revision": 2, "updated": 4, "ready": 4}
-    assert cluster.look() is None
+    assert cluster.evaluate() is None
 
 
 def test_submission_with_a_slow_clock_respects_max_unavailable() -> None:
@@ -167,7 +175,7 @@ def test_without_a_stable_revision_auto_rollback_needs_a_running_one(first: str,
     cluster.submit(web(first))
     cluster.settle(broken="bad", seconds=2)
     release_broken(cluster, 2)
-    assert (cluster.rollout()["phase"], cluster.state.job_version(WEB), cluster.look()) == (phase, version, None)
+    assert (cluster.rollout()["phase"], cluster.state.job_version(WEB), cluster.evaluate()) == (phase, version, None)
 
 
 def test_scaling_to_zero_does_not_make_a_revision_stable() -> None:
@@ -186,7 +194,7 @@ def test_checker_detects_a_rollback_to_a_broken_revision(mutations: tuple[str, .
     cluster = Traced("a1")
     cluster.submit(web("1"))
     cluster.settle(seconds=8)
-    with in_force(mutations):
+    with apply_mutations(mutations):
         release_broken(cluster, 2)
     assert ("never stable" in str(cluster.finding("rollout-limits"))) == bool(mutations)
 
@@ -195,11 +203,11 @@ def test_rollback_restarts_only_replaced_allocations() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
-    epochs = {n: cluster.shown(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
     cluster.submit(web("1"))
     cluster.settle()
     assert set(cluster.versions().values()) == {"1"}
-    kept = [n for n in range(4) if cluster.shown(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
     assert kept == [2, 3]
 
 
@@ -207,11 +215,11 @@ def test_rollback_adopts_no_allocations_of_other_revisions() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.settle(seconds=8)
-    epochs = {n: cluster.shown(f"{WEB}.{n}")["epoch"] for n in range(4)}
+    epochs = {n: cluster.formatted(f"{WEB}.{n}")["epoch"] for n in range(4)}
     cluster.submit(web("3"))
     cluster.submit(web("2"))
     cluster.settle()
-    kept = [n for n in range(4) if cluster.shown(f"{WEB}.{n}")["epoch"] == epochs[n]]
+    kept = [n for n in range(4) if cluster.formatted(f"{WEB}.{n}")["epoch"] == epochs[n]]
     assert kept == [1], "0 was stopped for the third revision, 2 and 3 were still of the first"
 
 
@@ -243,7 +251,7 @@ def test_drain_moves_one_allocation_at_a_time() -> None:
     cluster.register("a3")
     cluster.cordon("a1", "draining")
     for _ in range(60):
-        cluster.look()
+        cluster.evaluate()
         assert cluster.running() >= 3
         cluster.nodes_act()
         cluster.now_ms += 1_000
@@ -256,25 +264,25 @@ def test_affine_allocations_leave_a_drained_rack_together_or_not_at_all() -> Non
     cluster = Cluster("a1", "b1")
     for node in ("a1", "b1"):
         cluster.apply(commands.SetNodeLabels(node, {"rack": node[0]}, (), cluster.now_ms))
-    near = Neighbours(near=(NeighbourTerm("rack", LabelSelector({"skerry/job": "web"})),))
-    together = replace(web("1"), rules=Rules(neighbours=near))
+    near = PodAffinityRules(required=(PodAffinityTerm("rack", LabelSelector({"skerry/job": "web"})),))
+    together = replace(web("1"), rules=PlacementRules(pod_affinity=near))
     cluster.submit(together)
     cluster.settle(seconds=8)
-    home = cluster.shown(f"{WEB}.0")["node"]
+    home = cluster.formatted(f"{WEB}.0")["node"]
     cluster.cordon(home, "draining")
     cluster.settle()
     (waits,) = cluster.state.node(home)["waits_for"]  # type: ignore[index]
     assert waits["why"].endswith("pod affinity keeps them together: with strategy Recreate all would move at once")
     cluster.submit(replace(together, update=AT_ONCE))
     cluster.settle()
-    assert {cluster.shown(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
+    assert {cluster.formatted(f"{WEB}.{n}")["node"] for n in range(4)} == {"a1", "b1"} - {home}
 
 
 def test_a_leader_whose_clock_is_behind_moves_no_more_at_a_time() -> None:
     cluster = deployed(ready_ms=0)
     cluster.cordon("a1", "draining")
     cluster.now_ms -= 3_600_000  # to this leader all have yet to begin
-    assert cluster.look() is not None
+    assert cluster.evaluate() is not None
     assert cluster.running() == 3
 
 
@@ -305,13 +313,13 @@ def test_a_batch_on_a_drained_node_may_finish() -> None:
     cluster.submit(job("sum", kind="batch"))
     cluster.nodes_act()
     cluster.cordon("a1", "draining")
-    assert cluster.look() is None
+    assert cluster.evaluate() is None
 
 
 def test_scaling_or_changing_strategy_starts_no_rollout() -> None:
     cluster = deployed()
     cluster.submit(web("1", replicas=3, unavailable_max=2))
-    assert cluster.look() is None
+    assert cluster.evaluate() is None
     assert len(cluster.state.history(WEB)) == 1  # type: ignore[arg-type]
     assert len(cluster.versions()) == 3
 
@@ -320,7 +328,7 @@ def test_a_job_that_is_stopped_while_it_rolls_needs_no_further_step() -> None:
     cluster = deployed()
     cluster.submit(web("2"))
     cluster.stop("web")
-    assert cluster.look() is None
+    assert cluster.evaluate() is None
 
 
 def test_rollback_keeps_the_current_replica_count() -> None:
@@ -368,25 +376,25 @@ def test_allocations_of_a_dropped_revision_are_stopped() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_any_submission_sequence_converges_within_max_unavailable(seed: int) -> None:
     """Random sizes, revisions, canaries, drains and restarts; a state that was read back decides the same."""
-    dice = Random(seed)
-    replicas, room, canary = dice.randint(2, 9), dice.randint(1, 3), dice.randint(0, 1)
+    rng = Random(seed)
+    replicas, room, canary = rng.randint(2, 9), rng.randint(1, 3), rng.randint(0, 1)
     cluster = deployed(replicas, unavailable_max=room, canary=canary)
     revision = 1
-    for _ in range(dice.randint(5, 40)):
-        if dice.random() < 0.15:
+    for _ in range(rng.randint(5, 40)):
+        if rng.random() < 0.15:
             revision += 1
             cluster.submit(web(str(revision), replicas, unavailable_max=room, canary=canary))
-        if dice.random() < 0.1:
-            cluster.cordon("a1", dice.choice(["draining", "ready"]))
-        if dice.random() < 0.2:
+        if rng.random() < 0.1:
+            cluster.cordon("a1", rng.choice(["draining", "ready"]))
+        if rng.random() < 0.2:
             cluster.promote()
         else:
-            cluster.look()
+            cluster.evaluate()
         assert cluster.running() >= replicas - room
-        if dice.random() < 0.2:
+        if rng.random() < 0.2:
             cluster.restart()
         cluster.nodes_act()
-        cluster.now_ms += dice.randint(100, 4_000)
+        cluster.now_ms += rng.randint(100, 4_000)
     cluster.cordon("a1", "ready")
     cluster.promote()
     cluster.settle(seconds=60 * replicas)

@@ -9,72 +9,74 @@ from msgspec.structs import replace
 
 from cluster.errors import PeerUnreachable
 from scheduler.api.status import alert, replica_alerts
-from scheduler.roster import Roster, Row, verdict
+from scheduler.roster import ClusterHealth, ReplicaStatus, quorum_health
 
 
-def row(name: str, role: str = "follower", term: int = 4, leader: str | None = "n1") -> Row:
-    return Row(name, role, term, leader, 10, 10)
+def row(name: str, role: str = "follower", term: int = 4, leader: str | None = "n1") -> ReplicaStatus:
+    return ReplicaStatus(name, role, term, leader, 10, 10)
 
 
 def test_three_of_three_tolerate_one_failure() -> None:
-    found = verdict([row("n1", "leader"), row("n2"), row("n3")])
+    found = quorum_health([row("n1", "leader"), row("n2"), row("n3")])
     assert (found.available, found.survives, found.leader, found.term) == (True, 1, "n1", 4)
 
 
 def test_two_of_three_tolerate_no_failure() -> None:
-    found = verdict([row("n1", "leader"), row("n2"), Row("n3", "unreachable")])
+    found = quorum_health([row("n1", "leader"), row("n2"), ReplicaStatus("n3", "unreachable")])
     assert (found.available, found.survives) == (True, 0)
 
 
 def test_a_lone_leader_is_no_quorum() -> None:
-    found = verdict([row("n1", "leader"), Row("n2", "unreachable"), Row("n3", "unreachable")])
+    found = quorum_health([row("n1", "leader"), ReplicaStatus("n2", "unreachable"), ReplicaStatus("n3", "unreachable")])
     assert not found.available
     assert found.why.startswith("no quorum: 1 of 3 replicas answer, 2 are needed")
 
 
 def test_a_deposed_leader_of_an_older_term_does_not_count() -> None:
-    found = verdict([row("n1", "leader", 4), row("n2", "leader", 5, "n2"), row("n3", "follower", 5, "n2")])
+    found = quorum_health([row("n1", "leader", 4), row("n2", "leader", 5, "n2"), row("n3", "follower", 5, "n2")])
     assert (found.available, found.leader, found.term, found.survives) == (True, "n2", 5, 0)
 
 
 def test_election_in_progress_is_reported() -> None:
-    found = verdict([row("n1", "candidate", 5, None), row("n2", term=4), row("n3", term=4)])
+    found = quorum_health([row("n1", "candidate", 5, None), row("n2", term=4), row("n3", term=4)])
     assert (found.available, found.leader) == (False, None)
     assert "election" in found.why
 
 
 def test_a_single_replica_is_healthy_alone() -> None:
-    found = verdict([row("n1", "leader")])
+    found = quorum_health([row("n1", "leader")])
     assert (found.available, found.survives) == (True, 0)
 
 
 def test_learner_does_not_count_towards_quorum() -> None:
     """n3 lost its disk: until it votes again, n1 and n2 are all there is, whether it is a voter by name or not."""
     for voters in (("n1", "n2", "n3"), ("n1", "n2")):
-        leading = replace(row("n1", "leader"), halves=(voters,))
-        found = verdict([leading, row("n2"), row("n3", "learner")])
+        leading = replace(row("n1", "leader"), voter_sets=(voters,))
+        found = quorum_health([leading, row("n2"), row("n3", "learner")])
         assert (found.available, found.survives) == (True, 0)
-        found = verdict([leading, Row("n2", "unreachable"), row("n3", "learner")])
+        found = quorum_health([leading, ReplicaStatus("n2", "unreachable"), row("n3", "learner")])
         assert (found.available, found.survives) == (False, 0)
         assert found.why.startswith(f"no quorum: 1 of {len(voters)}")
 
 
 def test_while_a_configuration_is_joint_both_sets_of_voters_must_survive() -> None:
-    leading = replace(row("n1", "leader"), halves=(("n1", "n2", "n3"), ("n1", "n2")))
-    assert verdict([leading, row("n2"), row("n3")]).survives == 0
-    found = verdict([leading, Row("n2", "unreachable"), row("n3")])
+    leading = replace(row("n1", "leader"), voter_sets=(("n1", "n2", "n3"), ("n1", "n2")))
+    assert quorum_health([leading, row("n2"), row("n3")]).survives == 0
+    found = quorum_health([leading, ReplicaStatus("n2", "unreachable"), row("n3")])
     assert not found.available
     assert "1 of 2 voters answer, 2 are needed" in found.why
 
 
 def test_without_a_leader_voters_come_from_the_most_up_to_date_replica() -> None:
-    knows = replace(row("n1", "pre-candidate", leader=None), halves=(("n1", "n2", "n3"),))
-    found = verdict([knows, Row("n2", "unreachable"), replace(row("n3", "learner", 0, None), halves=())])
+    knows = replace(row("n1", "pre-candidate", leader=None), voter_sets=(("n1", "n2", "n3"),))
+    found = quorum_health(
+        [knows, ReplicaStatus("n2", "unreachable"), replace(row("n3", "learner", 0, None), voter_sets=())]
+    )
     assert found.why == "no quorum: 1 of 3 replicas answer, 2 are needed; not reached: n2"
 
 
 def test_five_tolerate_two_failures() -> None:
-    assert verdict([row("n1", "leader"), *(row(f"n{i}") for i in range(2, 6))]).survives == 2
+    assert quorum_health([row("n1", "leader"), *(row(f"n{i}") for i in range(2, 6))]).survives == 2
 
 
 async def test_silent_member_is_shown_as_unreachable() -> None:
@@ -87,18 +89,18 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
 
     told: list[tuple[str, Sequence[str]]] = []
 
-    def own(name: str) -> Roster:
+    def own(name: str) -> ClusterHealth:
         async def digest() -> tuple[int, str]:
             return 8, "abc"
 
-        return Roster(
+        return ClusterHealth(
             node=name,
             members=lambda: ["n3", "n2", "n1", "n4"],
-            own=lambda: Row(name, "follower", 4, "n1", 9, 9, sessions={f"a-{name}": (0, 0)}),
+            own=lambda: ReplicaStatus(name, "follower", 4, "n1", 9, 9, sessions={f"a-{name}": (0, 0)}),
             digest=digest,
             peers=Wire(),
             linked=lambda: ["n2", "n3"],
-            told=lambda replica, nodes: told.append((replica, nodes)),
+            on_sessions=lambda replica, nodes: told.append((replica, nodes)),
         )
 
     other = own("n2")
@@ -122,16 +124,16 @@ async def test_silent_member_is_shown_as_unreachable() -> None:
     ("third", "expected"),
     [
         (row("n3"), []),
-        (Row("n3", "unreachable"), ["replica n3: unreachable"]),
+        (ReplicaStatus("n3", "unreachable"), ["replica n3: unreachable"]),
         (row("n3", "pre-candidate", leader=None), ["replica n3: not following the leader n1"]),
         (row("n3", "learner"), ["replica n3: catching up, cannot vote yet"]),
-        (replace(row("n3"), standing="diverged"), ["replica n3: diverged, restoring its state from a snapshot"]),
+        (replace(row("n3"), consistency="diverged"), ["replica n3: diverged, restoring its state from a snapshot"]),
         (replace(row("n3"), alert="disk full"), ["disk full"]),
     ],
 )
-def test_impaired_replica_raises_an_alert(third: Row, expected: list[str]) -> None:
-    rows = [replace(row("n1", "leader"), halves=(("n1", "n2", "n3"),)), row("n2"), third]
-    assert list(replica_alerts(rows, verdict(rows))) == expected
+def test_impaired_replica_raises_an_alert(third: ReplicaStatus, expected: list[str]) -> None:
+    rows = [replace(row("n1", "leader"), voter_sets=(("n1", "n2", "n3"),)), row("n2"), third]
+    assert list(replica_alerts(rows, quorum_health(rows))) == expected
 
 
 def test_alert_names_a_bounded_number_of_nodes() -> None:
@@ -139,6 +141,8 @@ def test_alert_names_a_bounded_number_of_nodes() -> None:
 
 
 def test_bootstrap_names_the_missing_replica() -> None:
-    found = verdict([Row("n1", "follower"), Row("n2", "follower"), Row("n3", "unreachable")])
+    found = quorum_health(
+        [ReplicaStatus("n1", "follower"), ReplicaStatus("n2", "follower"), ReplicaStatus("n3", "unreachable")]
+    )
     assert not found.available
     assert found.why.startswith("bootstrap is waiting for n3:")

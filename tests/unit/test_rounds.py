@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from raft.errors import NoQuorum
-from scheduler.rounds import Rounds
+from scheduler.rounds import Batcher
 from tests.support.virtual_loop import run_virtually
 
 GAP_S = 0.5
@@ -20,7 +20,7 @@ class Bench:
     def __init__(self, together_max: int = 100) -> None:
         self.begun: list[tuple[float, list[str]]] = []
         self.ends: list[asyncio.Event] = []
-        self.rounds = Rounds(self.answers, gap_s=GAP_S, together_max=together_max)
+        self.rounds = Batcher(self.answers, gap_s=GAP_S, batch_max=together_max)
 
     async def answers(self, questions: Sequence[str]) -> Sequence[str]:
         self.begun.append((asyncio.get_running_loop().time(), list(questions)))
@@ -31,7 +31,7 @@ class Bench:
         return [question.upper() for question in questions]
 
     def ask(self, *questions: str) -> asyncio.Future[list[str]]:
-        return asyncio.gather(*map(self.rounds.ask, questions))
+        return asyncio.gather(*map(self.rounds.submit, questions))
 
 
 async def _story() -> None:

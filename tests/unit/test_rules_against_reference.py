@@ -12,26 +12,26 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from scheduler.engine import turn
-from scheduler.engine.decision import place, preferences
+from scheduler.engine.decision import place, preference_scores
 from scheduler.engine.filters import FILTERS, FITS, verdicts
-from scheduler.engine.groups import Crowd, Group
-from scheduler.engine.ledger import Booking
-from scheduler.engine.neighbours import Newcomer
+from scheduler.engine.groups import WorkloadIndex, WorkloadGroup
+from scheduler.engine.ledger import Assumption
+from scheduler.engine.neighbours import IncomingWorkload
 from scheduler.engine.scores import UNIT
-from scheduler.engine.table import Table
+from scheduler.engine.table import ScoreTable
 from scheduler.engine.turn import decide
-from scheduler.engine.world import PlacementRequest, World
+from scheduler.engine.world import PlacementRequest, ClusterView
 from scheduler.model import (
     LabelSelector,
-    Neighbours,
-    NeighbourTerm,
+    PodAffinityRules,
+    PodAffinityTerm,
     NodeTerm,
     Requirement,
-    Rules,
+    PlacementRules,
     SpreadConstraint,
     Taint,
     TaintEffect,
-    WeightedNeighbourTerm,
+    WeightedPodAffinityTerm,
     WeightedNodeTerm,
 )
 
@@ -43,14 +43,14 @@ class Node:
     name: str
     labels: dict[str, str]
     tainted: bool
-    work: list[tuple[str, Newcomer]] = field(default_factory=list)
+    work_dir: list[tuple[str, IncomingWorkload]] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
 class Job:
     id: str
-    new: Newcomer
-    rules: Rules
+    new: IncomingWorkload
+    rules: PlacementRules
 
 
 def holds(row: Requirement, labels: dict[str, str]) -> bool:
@@ -82,7 +82,7 @@ def wanted(node: Node, job: Job) -> bool:
     return terms is None or any(in_term(node, term) for term in terms)
 
 
-def means(term: NeighbourTerm, owner: Newcomer, other: Newcomer) -> bool:
+def means(term: PodAffinityTerm, owner: IncomingWorkload, other: IncomingWorkload) -> bool:
     there = term.namespaces or (owner.namespace,)
     return other.namespace in there and selects(term.label_selector, other.labels)
 
@@ -109,7 +109,7 @@ def spread_holds(nodes: list[Node], node: Node, job: Job) -> bool:
         for other in counted:
             alike = [
                 new
-                for _, new in other.work
+                for _, new in other.work_dir
                 if new.namespace == job.new.namespace and selects(each.label_selector, new.labels)
             ]
             value = other.labels[each.topology_key]
@@ -122,12 +122,12 @@ def spread_holds(nodes: list[Node], node: Node, job: Job) -> bool:
 
 
 def near_holds(nodes: list[Node], node: Node, job: Job) -> bool:
-    terms = job.rules.neighbours.near
+    terms = job.rules.pod_affinity.required
     if any(term.topology_key not in node.labels for term in terms):
         return False
 
-    def found(term: NeighbourTerm, around: list[Node]) -> bool:
-        return any(all(means(each, job.new, new) for each in terms) for other in around for _, new in other.work)
+    def found(term: PodAffinityTerm, around: list[Node]) -> bool:
+        return any(all(means(each, job.new, new) for each in terms) for other in around for _, new in other.work_dir)
 
     if all(found(term, domain(nodes, node, term.topology_key)) for term in terms):
         return True
@@ -136,13 +136,13 @@ def near_holds(nodes: list[Node], node: Node, job: Job) -> bool:
 
 
 def apart_holds(nodes: list[Node], node: Node, job: Job) -> bool:
-    for term in job.rules.neighbours.apart:
+    for term in job.rules.pod_affinity.required_anti:
         for other in domain(nodes, node, term.topology_key):
-            if any(means(term, job.new, new) for _, new in other.work):
+            if any(means(term, job.new, new) for _, new in other.work_dir):
                 return False
     for other in nodes:
-        for _, new in other.work:
-            for term in new.rules.apart:
+        for _, new in other.work_dir:
+            for term in new.rules.required_anti:
                 if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
                     return False
     return True
@@ -164,10 +164,10 @@ def liking(nodes: list[Node], node: Node, job: Job) -> int:
     """Weights of what is near, in both directions."""
     total = 0
     for other in nodes:
-        for _, new in other.work:
+        for _, new in other.work_dir:
             for sign, own, theirs in (
-                (1, job.rules.neighbours.rather_near, new.rules.rather_near),
-                (-1, job.rules.neighbours.rather_apart, new.rules.rather_apart),
+                (1, job.rules.pod_affinity.preferred, new.rules.preferred),
+                (-1, job.rules.pod_affinity.preferred_anti, new.rules.preferred_anti),
             ):
                 for each in own:
                     term = each.pod_affinity_term
@@ -177,28 +177,28 @@ def liking(nodes: list[Node], node: Node, job: Job) -> int:
                     term = each.pod_affinity_term
                     if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
                         total += sign * each.weight
-            for term in new.rules.near:
+            for term in new.rules.required:
                 if means(term, new, job.new) and other in domain(nodes, node, term.topology_key):
                     total += 1
     return total
 
 
-def world_of(nodes: list[Node], jobs: list[Job]) -> World:
+def world_of(nodes: list[Node], jobs: list[Job]) -> ClusterView:
     labels: dict[tuple[str, str], dict[int, None]] = {}
     taints: dict[Taint, dict[int, None]] = {}
-    groups = {job.id: Group(job.new.namespace, job.new.labels, {}, job.new.rules) for job in jobs}
+    groups = {job.id: WorkloadGroup(job.new.namespace, job.new.labels, {}, job.new.rules) for job in jobs}
     for slot, node in enumerate(nodes):
         for label in node.labels.items():
             labels.setdefault(label, {})[slot] = None
         if node.tainted:
             taints.setdefault(Taint("k", "", TaintEffect.NO_SCHEDULE), {})[slot] = None
-        for job, new in node.work:
+        for job, new in node.work_dir:
             group = groups[job]
             counts = {**group.counts, slot: group.counts.get(slot, 0) + 1}
-            groups[job] = Group(new.namespace, new.labels, counts, new.rules)
+            groups[job] = WorkloadGroup(new.namespace, new.labels, counts, new.rules)
     ones = np.ones(len(nodes), dtype=bool)
-    used = np.array([len(node.work) for node in nodes], dtype=np.int64)
-    return World(
+    used = np.array([len(node.work_dir) for node in nodes], dtype=np.int64)
+    return ClusterView(
         names=[node.name for node in nodes],
         capacity=tuple(np.full(len(nodes), 1000, dtype=np.int64) for _ in range(4)),
         used=(used,) * 4,
@@ -208,18 +208,18 @@ def world_of(nodes: list[Node], jobs: list[Job]) -> World:
         ports={},
         labels=labels,
         taints=taints,
-        crowd=Crowd(groups),
+        workloads=WorkloadIndex(groups),
     )
 
 
 def request_of(nodes: list[Node], job: Job, number: int) -> PlacementRequest:
-    peers = {slot: sum(name == job.id for name, _ in node.work) for slot, node in enumerate(nodes)}
+    peers = {slot: sum(name == job.id for name, _ in node.work_dir) for slot, node in enumerate(nodes)}
     return PlacementRequest(
         f"{job.id}.{number}",
         (1, 1, 1, 0),
         peers={slot: count for slot, count in peers.items() if count},
         rules=job.rules,
-        newcomer=job.new,
+        incoming=job.new,
     )
 
 
@@ -248,9 +248,9 @@ selectors = st.one_of(
         st.tuples(st.builds(Requirement, st.just("app"), st.sampled_from(["NotIn", "In"]), texts("x", "y"))),
     ),
 )
-terms = st.builds(NeighbourTerm, st.sampled_from(KEYS), selectors, st.sampled_from([(), (), ("p",), ("p", "q")]))
+terms = st.builds(PodAffinityTerm, st.sampled_from(KEYS), selectors, st.sampled_from([(), (), ("p",), ("p", "q")]))
 few = st.lists(terms, max_size=1).map(tuple)
-weighted = st.lists(st.builds(WeightedNeighbourTerm, st.integers(1, 9), terms), max_size=1).map(tuple)
+weighted = st.lists(st.builds(WeightedPodAffinityTerm, st.integers(1, 9), terms), max_size=1).map(tuple)
 policies = st.sampled_from(["Honor", "Ignore"])
 constraints = st.builds(
     SpreadConstraint,
@@ -263,11 +263,11 @@ constraints = st.builds(
     policies,
 )
 rules = st.builds(
-    Rules,
+    PlacementRules,
     st.just(()),
     st.one_of(st.none(), st.lists(node_terms, max_size=2).map(tuple)),
     st.lists(st.builds(WeightedNodeTerm, st.integers(1, 9), node_terms), max_size=2).map(tuple),
-    st.builds(Neighbours, few, few, weighted, weighted),
+    st.builds(PodAffinityRules, few, few, weighted, weighted),
     st.lists(constraints, max_size=2).map(tuple),
 )
 
@@ -276,8 +276,10 @@ rules = st.builds(
 def situations(draw: st.DrawFn) -> tuple[list[Node], list[Job]]:
     jobs = []
     for name in "abc":
-        asked = draw(st.one_of(st.just(Rules()), rules))
-        new = Newcomer(draw(st.sampled_from(["p", "q"])), {"app": draw(st.sampled_from(["x", "y"]))}, asked.neighbours)
+        asked = draw(st.one_of(st.just(PlacementRules()), rules))
+        new = IncomingWorkload(
+            draw(st.sampled_from(["p", "q"])), {"app": draw(st.sampled_from(["x", "y"]))}, asked.pod_affinity
+        )
         jobs.append(Job(name, new, asked))
     nodes = []
     for number in range(draw(st.integers(1, 5))):
@@ -306,12 +308,12 @@ def test_score_table_matches_uncached_placement(
     situation: tuple[list[Node], list[Job]], order: list[int], tries: int, few: int
 ) -> None:
     nodes, jobs = situation
-    table = Table(world_of(nodes, jobs))
-    with table.ledger.joined(), patch.object(turn, "_TRIES", tries):
+    table = ScoreTable(world_of(nodes, jobs))
+    with table.cache.counting_assumed(), patch.object(turn, "_TRIES", tries):
         decide_in_order(table, nodes, jobs, order)
 
 
-def decide_in_order(table: Table, nodes: list[Node], jobs: list[Job], order: list[int]) -> None:
+def decide_in_order(table: ScoreTable, nodes: list[Node], jobs: list[Job], order: list[int]) -> None:
     first = {job.id: request_of(nodes, job, 0) for job in jobs}
     for number, choice in enumerate(order):
         job = jobs[choice]
@@ -320,23 +322,25 @@ def decide_in_order(table: Table, nodes: list[Node], jobs: list[Job], order: lis
         decision = decide(table, job.id, request)
         assert decision == expected
         if decision.slot is not None:
-            table.ledger.book(Booking(job.id, request, decision.slot))
-            nodes[decision.slot].work.append((job.id, job.new))
+            table.cache.assume(Assumption(job.id, request, decision.slot))
+            nodes[decision.slot].work_dir.append((job.id, job.new))
 
 
 def test_full_node_does_not_affect_preference_normalization() -> None:
-    def others(app: str) -> WeightedNeighbourTerm:
-        return WeightedNeighbourTerm(10, NeighbourTerm("zone", LabelSelector({"app": app})))
+    def others(app: str) -> WeightedPodAffinityTerm:
+        return WeightedPodAffinityTerm(10, PodAffinityTerm("zone", LabelSelector({"app": app})))
 
-    kinds = {app: Newcomer("p", {"app": app}, Neighbours()) for app in ("liked", "disliked", "any")}
-    wish = Rules(neighbours=Neighbours(rather_near=(others("liked"),), rather_apart=(others("disliked"),)))
-    jobs = [Job("new", Newcomer("p", {"app": "new"}, wish.neighbours), wish)]
-    jobs += [Job(app, new, Rules()) for app, new in kinds.items()]
+    kinds = {app: IncomingWorkload("p", {"app": app}, PodAffinityRules()) for app in ("liked", "disliked", "any")}
+    wish = PlacementRules(
+        pod_affinity=PodAffinityRules(preferred=(others("liked"),), preferred_anti=(others("disliked"),))
+    )
+    jobs = [Job("new", IncomingWorkload("p", {"app": "new"}, wish.pod_affinity), wish)]
+    jobs += [Job(app, new, PlacementRules()) for app, new in kinds.items()]
     nodes = [Node(f"n{number}", {"zone": str(number)}, False) for number in range(3)]
-    nodes[0].work = [("disliked", kinds["disliked"])] * 1000  # as much as it holds, and by far the worst
-    nodes[1].work = [("liked", kinds["liked"])] + [("any", kinds["any"])] * 500
-    table, asked = Table(world_of(nodes, jobs)), request_of(nodes, jobs[0], 0)
-    with table.ledger.joined():
+    nodes[0].work_dir = [("disliked", kinds["disliked"])] * 1000  # as much as it holds, and by far the worst
+    nodes[1].work_dir = [("liked", kinds["liked"])] + [("any", kinds["any"])] * 500
+    table, asked = ScoreTable(world_of(nodes, jobs)), request_of(nodes, jobs[0], 0)
+    with table.cache.counting_assumed():
         assert decide(table, "new", asked) == place(world_of(nodes, jobs), asked)
 
 
@@ -348,9 +352,9 @@ def test_preferred_pod_affinity_counts_in_both_directions(situation: tuple[list[
     for job in jobs:
         request = request_of(nodes, job, 0)
         fits = verdicts(world, request, world.used) == FITS
-        parts = preferences(world, request, fits)
-        asked = job.rules.neighbours
-        if asked.rather_near or asked.rather_apart:
+        parts = preference_scores(world, request, fits)
+        asked = job.rules.pod_affinity
+        if asked.preferred or asked.preferred_anti:
             raw = [liking(nodes, node, job) for node, passes in zip(nodes, fits, strict=True) if passes]
             low, span = min(raw, default=0), max(raw, default=0) - min(raw, default=0)
             scaled = [(each - low) * UNIT // span if span else 0 for each in raw]

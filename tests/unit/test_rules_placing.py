@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from scheduler import commands
 from scheduler.engine import place
-from scheduler.engine.decision import NOWHERE
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.decision import NO_NODE
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.errors import JobFileError
-from scheduler.explain import could_ever_fit, explain
+from scheduler.explain import check_feasible, explain
 from scheduler.jobfile import load_job
-from scheduler.model import ResolvedJob, Rules
-from scheduler.state import State, snapshot
+from scheduler.model import ResolvedJob, PlacementRules
+from scheduler.state import FSM, snapshot
 from scheduler.state.paged import Page
-from scheduler.state.snapshot import FORMAT, thaw
-from scheduler.state.submission import _LATER_FIELDS, _LATER_OF_WORKLOAD, _digest
+from scheduler.state.snapshot import FORMAT, restore_store
+from scheduler.state.submission import _JOB_TRAILING_DEFAULTS, _WORKLOAD_TRAILING_DEFAULTS, _digest
 from scheduler.state.views import request_for
 from tests.support.scheduler_world import World, job
 
@@ -282,21 +282,21 @@ def test_rules_of_others_do_not_make_a_job_impossible() -> None:
     everything = {"topologyKey": "zone", "labelSelector": {}, "namespaceSelector": {}}
     world.submit(spec("hermit", affinity={"podAntiAffinity": {REQUIRED: [everything]}}))
     world.schedule()
-    assert could_ever_fit(world.state, job("other")) is None
+    assert check_feasible(world.state, job("other")) is None
 
 
 def test_in_flight_placements_count_for_the_rules() -> None:
     world = zones(**FOUR)
     world.submit(spec(replicas=3, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
-    first = draft(world.state, world.now_ms, limit=1).placements
-    rest = draft(world.state, world.now_ms, in_flight=first).placements
+    first = make_plan(world.state, world.now_ms, limit=1).placements
+    rest = make_plan(world.state, world.now_ms, in_flight=first).placements
     assert len({FOUR[made.node] for made in (*first, *rest)}) == 3
 
 
 def test_a_job_with_rules_needs_the_new_version_and_shows_them() -> None:
     at_once = {"strategy": {"type": "Recreate"}}
     plain, ruled = spec(**at_once), spec(labels={"app": "web"}, topologySpreadConstraints=[evenly()], **at_once)
-    assert plain.rules == Rules()
+    assert plain.rules == PlacementRules()
     asked = [commands.SubmitJob(each, "r", -1, 0) for each in (plain, ruled, spec())]
     assert [commands.version_of(each) for each in asked] == [1, 2, 3]
     world = zones(**FOUR)
@@ -307,7 +307,7 @@ def test_a_job_with_rules_needs_the_new_version_and_shows_them() -> None:
     assert shown["rules"]["topologySpreadConstraints"][0]["topologyKey"] == "zone"
 
 
-def frozen(state: State) -> list[bytes]:
+def frozen(state: FSM) -> list[bytes]:
     return list(state.freeze().chunks())
 
 
@@ -316,20 +316,20 @@ def test_rules_outlive_a_snapshot() -> None:
     world.submit(spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web")))
     world.schedule()
     chunks = frozen(world.state)
-    books = thaw(world.state.index, 1, chunks)
-    assert list(books.jobs.ruled) == list(world.state.books.jobs.ruled) != []
-    record = books.jobs.get("default/web")
+    store = restore_store(world.state.index, 1, chunks)
+    assert list(store.jobs.with_workload_rules) == list(world.state.store.jobs.with_workload_rules) != []
+    record = store.jobs.get("default/web")
     assert record is not None
     assert record.spec == spec(replicas=4, labels={"app": "web"}, affinity=neighbours("podAntiAffinity", "web"))
 
 
-def as_before_there_were_rules(state: State) -> list[bytes]:
+def as_before_there_were_rules(state: FSM) -> list[bytes]:
     """The stream that the program of format 1 wrote of this state."""
     sections = []
-    for name, section in state.books.sections().items():
+    for name, section in state.store.sections().items():
         pages = list(section.freeze())
         if name == "jobs/rows":
-            rows = msgspec.msgpack.decode(msgspec.msgpack.encode(list(state.books.jobs.rows.items())))
+            rows = msgspec.msgpack.decode(msgspec.msgpack.encode(list(state.store.jobs.rows.items())))
             old = msgspec.msgpack.encode([[number, [row[0][:-1], *row[1:]]] for number, row in rows])
             pages = [Page(lambda old=old: old)]
         sections.append((name, pages))
@@ -344,18 +344,18 @@ def test_snapshot_without_rule_fields_loads_and_compares_equal() -> None:
     world = zones(**FOUR)
     world.submit(job(replicas=2))
     world.schedule()
-    books = thaw(world.state.index, 1, as_before_there_were_rules(world.state))
-    assert books.jobs.by_id["default/web"].spec == job(replicas=2)
-    assert snapshot.FrozenState(world.state.index, 1, books).digest() == world.state.freeze().digest()
+    store = restore_store(world.state.index, 1, as_before_there_were_rules(world.state))
+    assert store.jobs.by_id["default/web"].spec == job(replicas=2)
+    assert snapshot.FrozenState(world.state.index, 1, store).digest() == world.state.freeze().digest()
 
 
 def test_job_that_drops_its_rules_is_no_longer_indexed() -> None:
     world = zones(**FOUR)
     ruled = spec(topologySpreadConstraints=[evenly()])
     world.submit(ruled)
-    assert world.state.books.jobs.ruled
-    world.submit(replace(ruled, rules=Rules()))
-    assert not world.state.books.jobs.ruled
+    assert world.state.store.jobs.with_workload_rules
+    world.submit(replace(ruled, rules=PlacementRules()))
+    assert not world.state.store.jobs.with_workload_rules
 
 
 def test_retried_submission_without_rule_fields_is_recognised() -> None:
@@ -363,8 +363,11 @@ def test_retried_submission_without_rule_fields_is_recognised() -> None:
     world = zones(a1="a")
     first = world.submit(job(), request="once")
     workload, *fields = msgspec.structs.astuple(job())
-    fields = [msgspec.structs.astuple(workload)[: -len(_LATER_OF_WORKLOAD)], *fields[: -len(_LATER_FIELDS)]]
-    record = world.state.books.jobs.get("default/web")
+    fields = [
+        msgspec.structs.astuple(workload)[: -len(_WORKLOAD_TRAILING_DEFAULTS)],
+        *fields[: -len(_JOB_TRAILING_DEFAULTS)],
+    ]
+    record = world.state.store.jobs.get("default/web")
     assert record is not None
     assert record.requests["once"].digest == _digest("submit", [fields, -1])
     assert world.submit(job(), request="once").index == first.index
@@ -405,7 +408,7 @@ def test_placement_is_counted_once_by_a_counter_built_later() -> None:
 def test_fallback_nodes_obey_the_rules() -> None:
     world = zones(**FOUR)
     world.submit(spec("web", 2, affinity=neighbours("podAntiAffinity", "web"), labels={"app": "web"}))
-    one, two = draft(world.state, world.now_ms).placements
+    one, two = make_plan(world.state, world.now_ms).placements
     assert one.node[0] != two.node[0]
     assert one.node[0] not in [node[0] for node, _ in two.spares]
     assert two.spares
@@ -413,14 +416,14 @@ def test_fallback_nodes_obey_the_rules() -> None:
 
 def test_abandoned_placement_of_a_relabelled_job_blocks_nothing() -> None:
     world = zones(a1="a")
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
     world.submit(spec("web", affinity=neighbours("podAntiAffinity", "db")))
     world.submit(spec("db", labels={"app": "db"}, priority=5))
-    drafted = drafter.draft(world.now_ms)
+    drafted = planner.plan(world.now_ms)
     assert [placement.allocation for placement in drafted.placements] == ["default/db.0"]
     assert drafted.blocked == ("default/web",)
     world.submit(spec("db", 0, labels={"app": "other"}, priority=5))
-    assert [placement.allocation for placement in drafter.draft(world.now_ms).placements] == ["default/web.0"]
+    assert [placement.allocation for placement in planner.plan(world.now_ms).placements] == ["default/web.0"]
 
 
 @pytest.mark.parametrize(
@@ -441,17 +444,17 @@ def test_placement_with_many_domains_matches_a_full_scan(rules: dict[str, Any]) 
         world.apply(commands.SetNodeLabels(f"n{number}", labels, (), world.now_ms))
     world.submit(spec("db", labels={"app": "db"}, priority=5))
     world.submit(spec("web", 30, labels={"app": "web"}, **rules))
-    drafter, state = Drafter(world.state), world.state
+    planner, state = Planner(world.state), world.state
     count = 0
-    while made := drafter.draft(world.now_ms, limit=1).placements:
-        job, ordinal = state.books.locate(made[0].allocation)
+    while made := planner.plan(world.now_ms, limit=1).placements:
+        job, ordinal = state.store.locate(made[0].allocation)
         assert job is not None
-        there = state.world()
+        there = state.cluster_view()
         assert made[0].node == place(there, request_for(job, there.resources, ordinal)).node
         assert not world.plan(*made).refused
         count += 1
-    web = request_for(state.books.jobs.by_id["default/web"], state.world().resources)
-    assert count == 31 or (count > 5 and place(state.world(), web) == NOWHERE)
+    web = request_for(state.store.jobs.by_id["default/web"], state.cluster_view().resources)
+    assert count == 31 or (count > 5 and place(state.cluster_view(), web) == NO_NODE)
 
 
 def test_no_preemption_for_a_replica_that_fits_once_the_nominated_one_is_placed() -> None:
@@ -459,10 +462,10 @@ def test_no_preemption_for_a_replica_that_fits_once_the_nominated_one_is_placed(
     world.submit(job("low", replicas=2, cpu_millicores=2000, node_selector=(("zone", "a"),)))
     world.schedule()
     world.submit(replace(spec(replicas=3, topologySpreadConstraints=[evenly()]), cpu_millicores=2000, priority=5))
-    drafter = Drafter(world.state)
+    planner = Planner(world.state)
 
     def refused() -> list[str]:
-        return [each.code for _ in range(3) for each in world.plan(*drafter.draft(world.now_ms).placements).refused]
+        return [each.code for _ in range(3) for each in world.plan(*planner.plan(world.now_ms).placements).refused]
 
     codes = refused()
     stopping = [each for each in ("default/low.0", "default/low.1") if world.state_of(each) == "stopping"]

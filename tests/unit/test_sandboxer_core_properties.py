@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from agents.sandboxer import events as ev
-from agents.sandboxer.core import Core
+from agents.sandboxer.core import SandboxCore
 from agents.sandboxer.spec import Key, parse
 
 MS = 1_000_000
@@ -17,7 +17,9 @@ ALLOCATIONS = st.sampled_from(["default/a.0", "default/b.0"])
 EPOCHS = st.integers(1, 6)
 ACTIVE_DEADLINE_MS_MAX = (0, 30, 120)
 """Of an epoch, by its remainder."""
-STATUSES = st.sampled_from([ev.Status(0, None), ev.Status(3, None), ev.Status(None, 9), ev.Status(None, None)])
+STATUSES = st.sampled_from(
+    [ev.ExitStatus(0, None), ev.ExitStatus(3, None), ev.ExitStatus(None, 9), ev.ExitStatus(None, None)]
+)
 
 
 class Node(RuleBasedStateMachine):
@@ -25,9 +27,9 @@ class Node(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.core = Core(ev.Memory({}, ()), 0)
+        self.core = SandboxCore(ev.RecoveredState({}, ()), 0)
         self.now_ms = 0
-        self.pending: list[ev.Journal] = []
+        self.pending: list[ev.AppendJournal] = []
         self.intents: set[Key] = set()
         self.alive: dict[Key, bool] = {}
         self.began_ms: dict[Key, int] = {}
@@ -47,10 +49,10 @@ class Node(RuleBasedStateMachine):
 
     def carry_out(self, effect: ev.Effect) -> None:
         match effect:
-            case ev.Journal():
+            case ev.AppendJournal():
                 self.pending.append(effect)
             case ev.Spawn():
-                key = effect.spec.card.key
+                key = effect.spec.meta.key
                 assert key in self.intents, "spawned before its intent was durable"
                 assert key not in self.spawned, "spawned twice"
                 assert key[1] > self.fenced.get(key[0], 0), "spawned although fenced"
@@ -70,7 +72,7 @@ class Node(RuleBasedStateMachine):
             case ev.Release():
                 assert not self.alive.get(effect.key), "a cgroup was removed under its processes"
                 assert effect.key in self.durable_exits or not self.journal_works, "removed before its exit was durable"
-            case ev.Reply() | ev.Refuse():
+            case ev.Reply() | ev.Reject():
                 assert effect.caller.request in self.open, "answered twice"
                 self.open.discard(effect.caller.request)
             case ev.Finish():
@@ -100,16 +102,16 @@ class Node(RuleBasedStateMachine):
             "active_deadline_ms": ACTIVE_DEADLINE_MS_MAX[epoch % 3],
             "on_disconnect": "keep",
         }
-        self.step(ev.StartAsked(self.caller(), parse(fields)))
+        self.step(ev.StartRequested(self.caller(), parse(fields)))
 
     @rule(allocation=ALLOCATIONS, epoch=EPOCHS, grace=st.sampled_from([0, 20]))
     def stop(self, allocation: str, epoch: int, grace: int) -> None:
         self.fenced[allocation] = max(self.fenced.get(allocation, 0), epoch)
-        self.step(ev.StopAsked(self.caller(), allocation, epoch, grace))
+        self.step(ev.StopRequested(self.caller(), allocation, epoch, grace))
 
     @rule(allocation=ALLOCATIONS, epoch=EPOCHS)
     def forget(self, allocation: str, epoch: int) -> None:
-        self.step(ev.ForgetAsked(self.caller(), allocation, epoch))
+        self.step(ev.ForgetRequested(self.caller(), allocation, epoch))
 
     @rule(count=st.integers(1, 4))
     def sync(self, count: int) -> None:
@@ -137,7 +139,7 @@ class Node(RuleBasedStateMachine):
             self.step(ev.JournalRecovered())
 
     @rule(index=st.integers(0, 3), status=STATUSES, oom=st.integers(0, 1), executed=st.booleans())
-    def live_and_die(self, index: int, status: ev.Status, oom: int, executed: bool) -> None:
+    def live_and_die(self, index: int, status: ev.ExitStatus, oom: int, executed: bool) -> None:
         running = [key for key in self.spawned if self.alive[key]]
         if not running:
             return
@@ -147,7 +149,7 @@ class Node(RuleBasedStateMachine):
             self.step(ev.Executed(key))
         self.step(ev.MainExited(key, status, oom))
         self.alive[key] = False
-        self.step(ev.GroupEmpty(key))
+        self.step(ev.CgroupEmpty(key))
 
     @rule(index=st.integers(0, 3))
     def execute(self, index: int) -> None:
@@ -184,15 +186,15 @@ class Node(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Shutting down ends everything, and every request was answered."""
         self.mend_journal()
-        self.step(ev.ShutdownAsked(None, True))
+        self.step(ev.ShutdownRequested(None, True))
         self.now_ms += 10_000
         self.step(ev.Tick())
         for _ in range(200):
             self.sync(100)
             for key in [key for key, runs in self.alive.items() if runs]:
-                self.step(ev.MainExited(key, ev.Status(None, 9), 0))
+                self.step(ev.MainExited(key, ev.ExitStatus(None, 9), 0))
                 self.alive[key] = False
-                self.step(ev.GroupEmpty(key))
+                self.step(ev.CgroupEmpty(key))
             if self.finished and not self.pending:
                 break
         if sys.exc_info()[0] is not None:

@@ -13,8 +13,8 @@ from tests.support.sandboxer_driver import CALLER, MS, Driver, of, refusal, spec
 
 def test_nothing_is_spawned_before_its_intent_is_durable() -> None:
     driver = Driver(durable=False)
-    effects = driver.step(ev.StartAsked(CALLER, spec()))
-    [intent] = of(effects, ev.Journal)
+    effects = driver.step(ev.StartRequested(CALLER, spec()))
+    [intent] = of(effects, ev.AppendJournal)
     assert intent.record["k"] == "intent"
     assert not of(effects, ev.Spawn)
     assert [effect.spec for effect in of(driver.step(ev.Journaled(intent.sequence)), ev.Spawn)] == [spec()]
@@ -22,68 +22,68 @@ def test_nothing_is_spawned_before_its_intent_is_durable() -> None:
 
 def test_a_start_is_answered_once_the_program_runs() -> None:
     driver = Driver()
-    assert not of(driver.step(ev.StartAsked(CALLER, spec())), ev.Reply)
-    driver.step(ev.Spawned(spec().card.key, 100, 7))
-    [reply] = of(driver.step(ev.Executed(spec().card.key)), ev.Reply)
+    assert not of(driver.step(ev.StartRequested(CALLER, spec())), ev.Reply)
+    driver.step(ev.Spawned(spec().meta.key, 100, 7))
+    [reply] = of(driver.step(ev.Executed(spec().meta.key)), ev.Reply)
     assert reply.caller == CALLER
     assert (reply.fields["record"]["state"], reply.fields["record"]["pid"]) == ("running", 100)
 
 
 def test_the_same_start_twice_is_one_workload() -> None:
     driver = Driver()
-    driver.step(ev.StartAsked(CALLER, spec()))
-    driver.step(ev.StartAsked(ev.Caller(2, 9), spec()))
-    driver.step(ev.Spawned(spec().card.key, 100, 0))
-    replies = of(driver.step(ev.Executed(spec().card.key)), ev.Reply)
+    driver.step(ev.StartRequested(CALLER, spec()))
+    driver.step(ev.StartRequested(ev.Caller(2, 9), spec()))
+    driver.step(ev.Spawned(spec().meta.key, 100, 0))
+    replies = of(driver.step(ev.Executed(spec().meta.key)), ev.Reply)
     assert [reply.caller for reply in replies] == [CALLER, ev.Caller(2, 9)]
     assert len(of(driver.effects, ev.Spawn)) == 1
-    assert len(of(driver.step(ev.StartAsked(CALLER, spec())), ev.Reply)) == 1
+    assert len(of(driver.step(ev.StartRequested(CALLER, spec())), ev.Reply)) == 1
 
 
 def test_the_same_epoch_with_another_specification_is_refused() -> None:
     driver = Driver()
     driver.running()
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec(command=["other"])))) == "spec-changed"
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec(command=["other"])))) == "spec-changed"
 
 
 @pytest.mark.parametrize("epoch", [1, 4])
 def test_an_epoch_at_or_below_the_floor_never_starts(epoch: int) -> None:
-    driver = Driver(ev.Memory({"default/web.0": 4}, ()))
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec(epoch=epoch)))) == "stale-epoch"
+    driver = Driver(ev.RecoveredState({"default/web.0": 4}, ()))
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec(epoch=epoch)))) == "stale-epoch"
     assert not of(driver.effects, ev.Spawn)
 
 
 def test_stop_fences_before_its_record_is_durable() -> None:
     driver = Driver(durable=False)
-    [reply] = of(driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 0)), ev.Reply)
+    [reply] = of(driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 0)), ev.Reply)
     assert reply.fields == {"record": None}
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec(epoch=5)))) == "stale-epoch"
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec(epoch=5)))) == "stale-epoch"
 
 
 def test_fence_below_a_pending_start_survives_that_starts_rollback() -> None:
     driver = Driver(durable=False)
-    driver.step(ev.StartAsked(CALLER, spec(epoch=5)))
-    driver.step(ev.StopAsked(CALLER, "default/web.0", 3, 0))
+    driver.step(ev.StartRequested(CALLER, spec(epoch=5)))
+    driver.step(ev.StopRequested(CALLER, "default/web.0", 3, 0))
     driver.step(ev.JournalFailed("no space"))
     driver.step(ev.JournalRecovered())
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec(epoch=3)))) == "stale-epoch"
-    assert not of(driver.step(ev.StartAsked(CALLER, spec(epoch=4))), ev.Refuse)
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec(epoch=3)))) == "stale-epoch"
+    assert not of(driver.step(ev.StartRequested(CALLER, spec(epoch=4))), ev.Reject)
 
 
 def test_a_newer_epoch_waits_for_the_end_of_the_older() -> None:
     driver = Driver()
     card = driver.running(epoch=5)
-    effects = driver.step(ev.StartAsked(CALLER, spec(epoch=6)))
+    effects = driver.step(ev.StartRequested(CALLER, spec(epoch=6)))
     assert refusal(effects) == "epoch-busy"
-    assert of(effects, ev.Refuse)[0].retryable
-    driver.end(card, ev.Status(0, None))
-    assert not of(driver.step(ev.StartAsked(CALLER, spec(epoch=6))), ev.Refuse)
+    assert of(effects, ev.Reject)[0].retryable
+    driver.end(card, ev.ExitStatus(0, None))
+    assert not of(driver.step(ev.StartRequested(CALLER, spec(epoch=6))), ev.Reject)
 
 
 def test_a_stop_before_the_spawn_cancels_it() -> None:
     driver = Driver(durable=False)
-    [intent] = of(driver.step(ev.StartAsked(CALLER, spec())), ev.Journal)
-    effects = driver.step(ev.StopAsked(ev.Caller(2, 2), "default/web.0", 5, 1000))
+    [intent] = of(driver.step(ev.StartRequested(CALLER, spec())), ev.AppendJournal)
+    effects = driver.step(ev.StopRequested(ev.Caller(2, 2), "default/web.0", 5, 1000))
     [announced] = of(effects, ev.Announce)
     assert (announced.kind, announced.record["exit"]["reason"]) == ("exited", "stopped")
     assert not of(driver.step(ev.Journaled(intent.sequence)), ev.Spawn)
@@ -92,45 +92,45 @@ def test_a_stop_before_the_spawn_cancels_it() -> None:
 def test_a_stop_terminates_then_kills_after_the_grace() -> None:
     driver = Driver()
     card = driver.running()
-    effects = driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 1000))
+    effects = driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 1000))
     assert of(effects, ev.Terminate)
     assert not of(effects, ev.Kill)
     assert driver.core.next_deadline_ns() == 1000 * MS
     assert not of(driver.step(ev.Tick(), 999), ev.Kill)
     assert of(driver.step(ev.Tick(), 1), ev.Kill)
     assert of(driver.step(ev.Tick(), 1000), ev.Kill), "it is killed again if something is left"
-    assert driver.end(card, ev.Status(None, 9))["reason"] == "stopped"
+    assert driver.end(card, ev.ExitStatus(None, 9))["reason"] == "stopped"
 
 
 def test_stop_affects_only_its_allocation_and_no_later_epoch() -> None:
     driver = Driver()
     driver.running(allocation="default/other.0", epoch=3)
     driver.running(epoch=5)
-    assert not of(driver.step(ev.StopAsked(CALLER, "default/web.0", 4, 0)), ev.Kill)
-    assert of(driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 0)), ev.Kill) == [ev.Kill(("default/web.0", 5))]
+    assert not of(driver.step(ev.StopRequested(CALLER, "default/web.0", 4, 0)), ev.Kill)
+    assert of(driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 0)), ev.Kill) == [ev.Kill(("default/web.0", 5))]
 
 
 def test_a_second_stop_may_shorten_the_grace_but_not_lengthen_it() -> None:
     driver = Driver()
     driver.running()
-    driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 1000))
-    driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 5000))
+    driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 1000))
+    driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 5000))
     assert driver.core.next_deadline_ns() == 1000 * MS
-    driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 100))
+    driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 100))
     assert driver.core.next_deadline_ns() == 100 * MS
 
 
 def test_stop_is_journaled_with_its_reason() -> None:
     driver = Driver()
     card = driver.running()
-    records = [effect.record for effect in of(driver.step(ev.StopAsked(CALLER, *card.key, 500)), ev.Journal)]
+    records = [effect.record for effect in of(driver.step(ev.StopRequested(CALLER, *card.key, 500)), ev.AppendJournal)]
     assert {"k": "stop", "a": card.allocation, "e": card.epoch, "r": "stopped"} in records
 
 
 def test_a_stop_without_grace_kills_at_once() -> None:
     driver = Driver()
     driver.running()
-    effects = driver.step(ev.StopAsked(CALLER, "default/web.0", 5, 0))
+    effects = driver.step(ev.StopRequested(CALLER, "default/web.0", 5, 0))
     assert of(effects, ev.Kill)
     assert not of(effects, ev.Terminate)
 
@@ -138,8 +138,8 @@ def test_a_stop_without_grace_kills_at_once() -> None:
 def test_stop_of_an_exited_attempt_only_returns_its_record() -> None:
     driver = Driver()
     card = driver.running()
-    driver.end(card, ev.Status(0, None))
-    (answer,) = driver.step(ev.StopAsked(CALLER, *card.key, 0))
+    driver.end(card, ev.ExitStatus(0, None))
+    (answer,) = driver.step(ev.StopRequested(CALLER, *card.key, 0))
     assert isinstance(answer, ev.Reply)
     assert answer.fields["record"]["exit"]["code"] == 0
 
@@ -147,19 +147,19 @@ def test_stop_of_an_exited_attempt_only_returns_its_record() -> None:
 def test_an_exit_is_announced_only_when_no_process_is_left() -> None:
     driver = Driver()
     card = driver.running()
-    effects = driver.step(ev.MainExited(card.key, ev.Status(0, None), 0))
+    effects = driver.step(ev.MainExited(card.key, ev.ExitStatus(0, None), 0))
     assert of(effects, ev.Kill)
     assert not of(effects, ev.Announce)
-    assert [effect.kind for effect in of(driver.step(ev.GroupEmpty(card.key)), ev.Announce)] == ["exited"]
+    assert [effect.kind for effect in of(driver.step(ev.CgroupEmpty(card.key)), ev.Announce)] == ["exited"]
 
 
 def test_cgroups_go_only_after_the_exit_is_durable() -> None:
     driver = Driver()
     card = driver.running()
     driver.durable = False
-    driver.step(ev.MainExited(card.key, ev.Status(0, None), 0))
-    effects = driver.step(ev.GroupEmpty(card.key))
-    [exited] = of(effects, ev.Journal)
+    driver.step(ev.MainExited(card.key, ev.ExitStatus(0, None), 0))
+    effects = driver.step(ev.CgroupEmpty(card.key))
+    [exited] = of(effects, ev.AppendJournal)
     assert not of(effects, ev.Release)
     assert of(driver.step(ev.Journaled(exited.sequence)), ev.Release) == [ev.Release(card.key)]
 
@@ -167,18 +167,18 @@ def test_cgroups_go_only_after_the_exit_is_durable() -> None:
 @pytest.mark.parametrize(
     ("status", "oom_kills", "expected"),
     [
-        (ev.Status(0, None), 0, ("exited", 0, None, True)),
-        (ev.Status(137, None), 0, ("exited", 137, None, True)),
-        (ev.Status(None, 11), 0, ("signaled", None, 11, True)),
-        (ev.Status(None, 9), 1, ("oom", None, 9, True)),
-        (ev.Status(1, None), 1, ("oom", 1, None, True)),
-        (ev.Status(0, None), 1, ("oom", 0, None, True)),
-        (ev.Status(None, None), 0, ("lost", None, None, False)),
-        (ev.Status(None, None), 1, ("lost", None, None, False)),
+        (ev.ExitStatus(0, None), 0, ("exited", 0, None, True)),
+        (ev.ExitStatus(137, None), 0, ("exited", 137, None, True)),
+        (ev.ExitStatus(None, 11), 0, ("signaled", None, 11, True)),
+        (ev.ExitStatus(None, 9), 1, ("oom", None, 9, True)),
+        (ev.ExitStatus(1, None), 1, ("oom", 1, None, True)),
+        (ev.ExitStatus(0, None), 1, ("oom", 0, None, True)),
+        (ev.ExitStatus(None, None), 0, ("lost", None, None, False)),
+        (ev.ExitStatus(None, None), 1, ("lost", None, None, False)),
     ],
 )
 def test_exit_reason_is_derived_from_status_and_oom_kills(
-    status: ev.Status, oom_kills: int, expected: tuple[str, int | None, int | None, bool]
+    status: ev.ExitStatus, oom_kills: int, expected: tuple[str, int | None, int | None, bool]
 ) -> None:
     driver = Driver()
     ended = driver.end(driver.running(), status, oom_kills)
@@ -189,20 +189,20 @@ def test_exit_reason_is_derived_from_status_and_oom_kills(
 def test_oom_kills_the_whole_workload_and_is_announced_once() -> None:
     driver = Driver()
     card = driver.running()
-    effects = driver.step(ev.OomSeen(card.key, 1))
+    effects = driver.step(ev.OomKilled(card.key, 1))
     assert [effect.kind for effect in of(effects, ev.Announce)] == ["oom"]
     assert of(effects, ev.Kill)
-    assert not of(driver.step(ev.OomSeen(card.key, 1)), ev.Announce)
-    assert driver.end(card, ev.Status(None, 9), 1)["reason"] == "oom"
+    assert not of(driver.step(ev.OomKilled(card.key, 1)), ev.Announce)
+    assert driver.end(card, ev.ExitStatus(None, 9), 1)["reason"] == "oom"
 
 
 def test_failed_start_has_a_reason_and_no_exit_status() -> None:
     driver = Driver()
-    driver.step(ev.StartAsked(CALLER, spec()))
-    driver.step(ev.Spawned(spec().card.key, 100, 0))
-    driver.step(ev.StartFailed(spec().card.key, "executing 'x': No such file or directory"))
-    driver.step(ev.MainExited(spec().card.key, ev.Status(127, None), 0))
-    [reply] = of(driver.step(ev.GroupEmpty(spec().card.key)), ev.Reply)
+    driver.step(ev.StartRequested(CALLER, spec()))
+    driver.step(ev.Spawned(spec().meta.key, 100, 0))
+    driver.step(ev.StartFailed(spec().meta.key, "executing 'x': No such file or directory"))
+    driver.step(ev.MainExited(spec().meta.key, ev.ExitStatus(127, None), 0))
+    [reply] = of(driver.step(ev.CgroupEmpty(spec().meta.key)), ev.Reply)
     assert reply.fields["record"]["exit"] == {
         "code": None,
         "signal": None,
@@ -216,43 +216,43 @@ def test_a_broken_journal_refuses_starts_and_lets_stops_through() -> None:
     driver = Driver()
     card = driver.running(allocation="default/old.0")
     driver.durable = False
-    driver.step(ev.StartAsked(CALLER, spec()))
+    driver.step(ev.StartRequested(CALLER, spec()))
     assert refusal(driver.step(ev.JournalFailed("no space"))) == "journal-failed"
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec()))) == "journal-failed"
-    assert of(driver.step(ev.StopAsked(CALLER, "default/old.0", 5, 0)), ev.Kill)
-    driver.step(ev.MainExited(card.key, ev.Status(None, 9), 0))
-    effects = driver.step(ev.GroupEmpty(card.key))
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec()))) == "journal-failed"
+    assert of(driver.step(ev.StopRequested(CALLER, "default/old.0", 5, 0)), ev.Kill)
+    driver.step(ev.MainExited(card.key, ev.ExitStatus(None, 9), 0))
+    effects = driver.step(ev.CgroupEmpty(card.key))
     assert of(effects, ev.Release), "without a journal nothing is waited for"
     driver.step(ev.JournalRecovered())
-    assert not of(driver.step(ev.StartAsked(CALLER, spec())), ev.Refuse), "the refused epoch was not used up"
+    assert not of(driver.step(ev.StartRequested(CALLER, spec())), ev.Reject), "the refused epoch was not used up"
 
 
 def test_forgetting_needs_an_exit_and_keeps_the_fence() -> None:
     driver = Driver()
     card = driver.running()
-    assert refusal(driver.step(ev.ForgetAsked(CALLER, card.allocation, card.epoch))) == "not-exited"
-    driver.end(card, ev.Status(0, None))
-    effects = driver.step(ev.ForgetAsked(CALLER, card.allocation, card.epoch))
+    assert refusal(driver.step(ev.ForgetRequested(CALLER, card.allocation, card.epoch))) == "not-exited"
+    driver.end(card, ev.ExitStatus(0, None))
+    effects = driver.step(ev.ForgetRequested(CALLER, card.allocation, card.epoch))
     assert of(effects, ev.Discard) == [ev.Discard(card.key)]
     assert driver.core.records() == []
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec()))) == "stale-epoch"
-    assert of(driver.step(ev.ForgetAsked(CALLER, "default/none.0", 1)), ev.Reply)
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec()))) == "stale-epoch"
+    assert of(driver.step(ev.ForgetRequested(CALLER, "default/none.0", 1)), ev.Reply)
 
 
 def test_attempt_forgotten_early_is_dropped_once_its_exit_is_durable() -> None:
     driver = Driver()
     card = driver.running()
     driver.durable = False
-    driver.end(card, ev.Status(0, None))
-    assert not of(driver.step(ev.ForgetAsked(CALLER, *card.key)), ev.Discard)
-    (*_, exited) = of(driver.effects, ev.Journal)
+    driver.end(card, ev.ExitStatus(0, None))
+    assert not of(driver.step(ev.ForgetRequested(CALLER, *card.key)), ev.Discard)
+    (*_, exited) = of(driver.effects, ev.AppendJournal)
     assert of(driver.step(ev.Journaled(exited.sequence)), ev.Discard) == [ev.Discard(card.key)]
 
 
 def test_exited_records_are_bounded() -> None:
     driver = Driver()
     for epoch in range(1, EXITED_MAX + 4):
-        driver.end(driver.running(epoch=epoch), ev.Status(0, None))
+        driver.end(driver.running(epoch=epoch), ev.ExitStatus(0, None))
     epochs = [record["epoch"] for record in driver.core.records()]
     assert epochs == list(range(4, EXITED_MAX + 4))
 
@@ -261,43 +261,43 @@ def test_shutdown_stops_everything_then_finishes_when_all_is_durable() -> None:
     driver = Driver()
     cards = [driver.running(allocation=f"default/w.{index}") for index in range(2)]
     driver.durable = False
-    effects = driver.step(ev.ShutdownAsked(CALLER, True))
+    effects = driver.step(ev.ShutdownRequested(CALLER, True))
     assert len(of(effects, ev.Terminate)) == 2
-    assert refusal(driver.step(ev.StartAsked(CALLER, spec(epoch=9)))) == "shutting-down"
+    assert refusal(driver.step(ev.StartRequested(CALLER, spec(epoch=9)))) == "shutting-down"
     for card in cards:
-        driver.step(ev.MainExited(card.key, ev.Status(None, 15), 0))
-        assert not of(driver.step(ev.GroupEmpty(card.key)), ev.Finish)
-    last = of(driver.effects, ev.Journal)[-1].sequence
+        driver.step(ev.MainExited(card.key, ev.ExitStatus(None, 15), 0))
+        assert not of(driver.step(ev.CgroupEmpty(card.key)), ev.Finish)
+    last = of(driver.effects, ev.AppendJournal)[-1].sequence
     assert of(driver.step(ev.Journaled(last)), ev.Finish) == [ev.Finish(True, (CALLER,))]
 
 
 def test_shutdown_without_stopping_finishes_at_once() -> None:
     driver = Driver()
     driver.running()
-    effects = driver.step(ev.ShutdownAsked(CALLER, False))
+    effects = driver.step(ev.ShutdownRequested(CALLER, False))
     assert of(effects, ev.Finish) == [ev.Finish(False, (CALLER,))]
     assert not of(effects, ev.Terminate)
 
 
-def survivor(**more: Any) -> ev.Survivor:
-    fields: dict[str, Any] = {"card": spec().card, "pid": 7, "unix_ms": 1, "status": None, "oom_kills": 0, **more}
-    return ev.Survivor(**fields)
+def survivor(**more: Any) -> ev.RecoveredAttempt:
+    fields: dict[str, Any] = {"card": spec().meta, "pid": 7, "unix_ms": 1, "status": None, "oom_kills": 0, **more}
+    return ev.RecoveredAttempt(**fields)
 
 
 def test_recovered_running_attempt_is_adopted_and_its_epoch_fenced() -> None:
-    driver = Driver(ev.Memory({}, (survivor(),)))
+    driver = Driver(ev.RecoveredState({}, (survivor(),)))
     [record] = driver.core.records()
     assert (record["state"], record["adopted"], record["pid"]) == ("running", True, 7)
     assert [effect.kind for effect in of(driver.effects, ev.Announce)] == ["adopted"]
-    [reply] = of(driver.step(ev.StartAsked(CALLER, spec())), ev.Reply)
+    [reply] = of(driver.step(ev.StartRequested(CALLER, spec())), ev.Reply)
     assert reply.fields["record"]["pid"] == 7
     assert driver.core.floor("default/web.0") == 5
 
 
 def test_recovered_attempt_without_status_is_lost_and_its_processes_killed() -> None:
-    driver = Driver(ev.Memory({}, (survivor(status=ev.Status(None, None, "unseen")),)))
+    driver = Driver(ev.RecoveredState({}, (survivor(status=ev.ExitStatus(None, None, "unseen")),)))
     assert of(driver.effects, ev.Kill)
-    driver.step(ev.GroupEmpty(spec().card.key))
+    driver.step(ev.CgroupEmpty(spec().meta.key))
     assert driver.core.records()[0]["exit"] == {
         "code": None,
         "signal": None,
@@ -308,13 +308,13 @@ def test_recovered_attempt_without_status_is_lost_and_its_processes_killed() -> 
 
 
 def test_recovered_attempt_keeps_its_journaled_exit_and_releases_its_cgroup() -> None:
-    driver = Driver(ev.Memory({}, (survivor(status=ev.Status(3, None), reason="exited", recorded=True),)))
+    driver = Driver(ev.RecoveredState({}, (survivor(status=ev.ExitStatus(3, None), reason="exited", recorded=True),)))
     assert driver.core.records()[0]["exit"]["code"] == 3
     assert of(driver.effects, ev.Release)
-    assert not of(driver.effects, ev.Journal)
+    assert not of(driver.effects, ev.AppendJournal)
 
 
 def test_unfinished_stop_is_resumed() -> None:
-    driver = Driver(ev.Memory({}, (survivor(stopped_for="stopped"),)))
+    driver = Driver(ev.RecoveredState({}, (survivor(stopped_for="stopped"),)))
     assert of(driver.effects, ev.Terminate)
     assert driver.core.next_deadline_ns() == 1000 * MS

@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 
 from agents.sandboxer import adoption, init_image, linux, process, protocol
 from agents.sandboxer import journal_file as journal
-from agents.sandboxer.attempt import card_fields
+from agents.sandboxer.attempt import meta_to_record
 from agents.sandboxer.cgroups import detect
 from agents.sandboxer.cgroups.base import Limits
-from agents.sandboxer.cgroups.fake import Fake
+from agents.sandboxer.cgroups.fake import NoCgroups
 from agents.sandboxer.output import Outputs, read_window
-from agents.sandboxer.spec import BadSpec, Card, parse
+from agents.sandboxer.spec import BadSpec, AttemptMeta, parse
 
 SPEC: dict[str, Any] = {
     "allocation": "default/web.0",
@@ -90,10 +90,10 @@ def test_a_specification_is_an_object(value: object) -> None:
 
 
 def test_digest_covers_every_field_and_ignores_their_order() -> None:
-    digest = parse(SPEC).card.digest
-    assert parse(dict(reversed(SPEC.items()))).card.digest == digest
+    digest = parse(SPEC).meta.digest
+    assert parse(dict(reversed(SPEC.items()))).meta.digest == digest
     for field, value in {"epoch": 6, "command": ["sleep", "8"], "env": {}, "pids": 5, "grace_ms": 999}.items():
-        assert parse({**SPEC, field: value}).card.digest != digest
+        assert parse({**SPEC, field: value}).meta.digest != digest
 
 
 JSON = st.dictionaries(st.text(max_size=10), st.integers() | st.text(max_size=20) | st.lists(st.booleans()), max_size=5)
@@ -148,17 +148,17 @@ RECORDS = st.lists(JSON, max_size=8)
 
 @given(records=RECORDS, cut=st.integers(1, 30))
 def test_torn_tail_loses_only_its_own_record(records: list[dict[str, Any]], cut: int) -> None:
-    lines = [journal.line_of(record) for record in records]
+    lines = [journal.encode_record(record) for record in records]
     assert journal.parse(b"".join(lines)) == journal.Contents(records, 0)
     if lines:
         torn = b"".join(lines)[: -min(cut, len(lines[-1]))]
         assert journal.parse(torn).records[: len(records) - 1] == records[:-1]
-        assert journal.parse(torn).damaged == 0
+        assert journal.parse(torn).corrupt == 0
 
 
 @given(records=st.lists(JSON, min_size=2, max_size=6), where=st.data())
 def test_corruption_in_the_middle_loses_one_record_and_is_counted(records: list[dict[str, Any]], where: Any) -> None:
-    lines = [journal.line_of(record) for record in records]
+    lines = [journal.encode_record(record) for record in records]
     victim = where.draw(st.integers(0, len(lines) - 2))
     at = where.draw(st.integers(0, len(lines[victim]) - 2))
     damaged = bytearray(lines[victim])
@@ -166,7 +166,7 @@ def test_corruption_in_the_middle_loses_one_record_and_is_counted(records: list[
     if damaged[at] == ord("\n"):
         return
     contents = journal.parse(b"".join([*lines[:victim], bytes(damaged), *lines[victim + 1 :]]))
-    assert contents.damaged == 1
+    assert contents.corrupt == 1
     assert contents.records == records[:victim] + records[victim + 1 :]
 
 
@@ -198,21 +198,21 @@ def test_the_tree_stays_below_its_root() -> None:
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 def test_the_init_image_is_a_whole_elf_executable(machine: str) -> None:
-    image = init_image.elf(machine)
+    image = init_image.build_init_elf(machine)
     assert image is not None
     assert image[:4] == b"\x7fELF"
     entry, program_headers = struct.unpack_from("<QQ", image, 24)
     file_size, memory_size = struct.unpack_from("<QQ", image, program_headers + 32)
     assert file_size == memory_size == len(image)
     assert entry == 0x40_0000 + 64 + 56
-    assert init_image.elf("vax") is None
+    assert init_image.build_init_elf("vax") is None
 
 
 def test_the_init_image_waits_until_it_is_killed() -> None:
-    image = init_image.memory_file()
+    image = init_image.create_init_memfd()
     pid = os.fork()
     if pid == 0:
-        init_image.run(image)
+        init_image.exec_init(image)
     os.close(image)
     pidfd = os.pidfd_open(pid)
     try:
@@ -233,11 +233,11 @@ def test_the_init_image_waits_until_it_is_killed() -> None:
     [(b".", ""), (b"", None), (b'.{"why":"executing: no"}', "executing: no"), (b'{"why":"joining"}', "joining")],
 )
 def test_exec_report_is_parsed(said: bytes, means: str | None) -> None:
-    assert process.read_report(said) == means
+    assert process.parse_exec_report(said) == means
 
 
 def test_a_truncated_report_is_still_a_failure() -> None:
-    assert process.read_report(b'.{"why":"exec') == "it failed before exec"
+    assert process.parse_exec_report(b'.{"why":"exec') == "it failed before exec"
 
 
 def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> 
     first, second = outputs.open("x@1")
     path = str(tmp_path / "x@1" / "stdout")
     os.write(first, b"old\n" + b"x" * (128 << 10))
-    outputs.bound_all()
+    outputs.trim_all()
     os.write(first, b"new\n")
     size = os.stat(path).st_size
     assert size == 4 + (128 << 10) + 4
@@ -262,13 +262,13 @@ def test_oldest_output_is_punched_out_and_offsets_stay_valid(tmp_path: Path) -> 
     os.close(second)
 
 
-CARD = Card("default/web.0", 5, 1, "default/web", 1000, "keep", "00ff")
+CARD = AttemptMeta("default/web.0", 5, 1, "default/web", 1000, "keep", "00ff")
 BOOT = "boot-1"
 
 
 @pytest.fixture
-def groups(tmp_path: Path) -> Fake:
-    backend = Fake(str(tmp_path / "groups"))
+def groups(tmp_path: Path) -> NoCgroups:
+    backend = NoCgroups(str(tmp_path / "groups"))
     backend.prepare()
     return backend
 
@@ -280,12 +280,12 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
         process.kill()
 
 
-def put(backend: Fake, processes: dict[str, int], boot: str = BOOT) -> None:
-    backend.create(protocol.directory_name(*CARD.key), Limits(0, 0, 0), adoption.identity_bytes(CARD, boot, processes))
+def put(backend: NoCgroups, processes: dict[str, int], boot: str = BOOT) -> None:
+    backend.create(protocol.directory_name(*CARD.key), Limits(0, 0, 0), adoption.encode_identity(CARD, boot, processes))
 
 
 def intent(boot: str = BOOT) -> list[journal.Record]:
-    return [{"k": "boot", "b": boot}, {"k": "intent", **card_fields(CARD)}]
+    return [{"k": "boot", "b": boot}, {"k": "intent", **meta_to_record(CARD)}]
 
 
 def ticks(pid: int) -> int:
@@ -294,29 +294,29 @@ def ticks(pid: int) -> int:
     return stat.start_ticks
 
 
-def close(recall: adoption.Recall) -> None:
-    for found in recall.found.values():
+def close(recall: adoption.Recovery) -> None:
+    for found in recall.processes.values():
         for fd in (found.pidfd, found.init_pidfd):
             if fd >= 0:
                 os.close(fd)
 
 
-def test_process_matching_its_record_is_adopted(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
+def test_process_matching_its_record_is_adopted(groups: NoCgroups, sleeper: subprocess.Popen[bytes]) -> None:
     put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid), "t": 9})
-    recall = adoption.recall(groups, intent(), BOOT)
-    [survivor] = recall.memory.survivors
-    assert (survivor.status, survivor.pid, survivor.card) == (None, sleeper.pid, CARD)
-    assert recall.found[CARD.key].pidfd >= 0
+    recall = adoption.rebuild(groups, intent(), BOOT)
+    [survivor] = recall.state.attempts
+    assert (survivor.status, survivor.pid, survivor.meta) == (None, sleeper.pid, CARD)
+    assert recall.processes[CARD.key].pidfd >= 0
     close(recall)
 
 
-def test_process_with_another_start_time_is_not_adopted(groups: Fake, sleeper: subprocess.Popen[bytes]) -> None:
+def test_process_with_another_start_time_is_not_adopted(groups: NoCgroups, sleeper: subprocess.Popen[bytes]) -> None:
     put(groups, {"pid": sleeper.pid, "ticks": ticks(sleeper.pid) - 1, "t": 9})
-    recall = adoption.recall(groups, intent(), BOOT)
-    [survivor] = recall.memory.survivors
+    recall = adoption.rebuild(groups, intent(), BOOT)
+    [survivor] = recall.state.attempts
     assert survivor.status is not None
     assert not survivor.status.known
-    assert recall.found[CARD.key].pidfd == -1
+    assert recall.processes[CARD.key].pidfd == -1
     assert sleeper.poll() is None
 
 
@@ -324,49 +324,49 @@ def test_process_with_another_start_time_is_not_adopted(groups: Fake, sleeper: s
     ("records", "reason", "detail"),
     [
         (intent(), "start-failed", adoption.NOT_STARTED),
-        ([*intent(), {"k": "started", "a": "default/web.0", "e": 5, "p": 9}], "", adoption.UNSEEN),
+        ([*intent(), {"k": "started", "a": "default/web.0", "e": 5, "p": 9}], "", adoption.EXIT_UNOBSERVED),
         (intent("another-boot"), "", adoption.REBOOTED),
     ],
 )
 def test_recovery_of_attempts_without_a_cgroup(
-    groups: Fake, records: list[journal.Record], reason: str, detail: str
+    groups: NoCgroups, records: list[journal.Record], reason: str, detail: str
 ) -> None:
-    recall = adoption.recall(groups, records, BOOT)
-    [survivor] = recall.memory.survivors
+    recall = adoption.rebuild(groups, records, BOOT)
+    [survivor] = recall.state.attempts
     assert survivor.status is not None
     assert (survivor.reason, survivor.status.detail, survivor.status.known) == (reason, detail, False)
-    assert recall.memory.floors == {"default/web.0": 5}
+    assert recall.state.floors == {"default/web.0": 5}
 
 
-def test_started_attempt_is_never_recovered_as_unstarted_across_restarts(groups: Fake) -> None:
+def test_started_attempt_is_never_recovered_as_unstarted_across_restarts(groups: NoCgroups) -> None:
     records = [*intent(), {"k": "started", "a": "default/web.0", "e": 5, "p": 9}]
     for _ in range(3):
-        recall = adoption.recall(groups, records, BOOT)
-        [survivor] = recall.memory.survivors
+        recall = adoption.rebuild(groups, records, BOOT)
+        [survivor] = recall.state.attempts
         assert survivor.status is not None
-        assert (survivor.reason, survivor.status.detail) == ("", adoption.UNSEEN)
+        assert (survivor.reason, survivor.status.detail) == ("", adoption.EXIT_UNOBSERVED)
         records = recall.records
 
 
-def test_cgroup_from_another_boot_or_without_identity_is_an_orphan(groups: Fake) -> None:
+def test_cgroup_from_another_boot_or_without_identity_is_an_orphan(groups: NoCgroups) -> None:
     put(groups, {"pid": 1, "ticks": 1}, boot="another-boot")
     groups.create("x@1", Limits(0, 0, 0), b"{}")
-    recall = adoption.recall(groups, [], BOOT)
-    assert recall.memory.survivors == ()
-    assert recall.leftovers == ("default_web.0@5", "x@1")
+    recall = adoption.rebuild(groups, [], BOOT)
+    assert recall.state.attempts == ()
+    assert recall.orphan_cgroups == ("default_web.0@5", "x@1")
 
 
-def test_recorded_exits_and_fences_survive_compaction_and_forgotten_ones_do_not(groups: Fake) -> None:
+def test_recorded_exits_and_fences_survive_compaction_and_forgotten_ones_do_not(groups: NoCgroups) -> None:
     ended = {"code": 3, "signal": None, "reason": "exited", "status_known": True, "detail": ""}
-    exited = {"k": "exited", **card_fields(CARD), "p": 9, "t": 1, "o": 0, "x": ended}
-    gone = {**card_fields(CARD), "a": "default/old.0", "e": 8}
+    exited = {"k": "exited", **meta_to_record(CARD), "p": 9, "t": 1, "o": 0, "x": ended}
+    gone = {**meta_to_record(CARD), "a": "default/old.0", "e": 8}
     records = [*intent(), exited, {"k": "intent", **gone}, {"k": "exited", **gone, "p": 1, "t": 1, "o": 0, "x": ended}]
     records += [{"k": "forget", "a": "default/old.0", "e": 8}, {"k": "fence", "a": "default/f.0", "e": 3}, {"k": "?"}]
     for _ in range(2):  # what is written back says the same again
-        recall = adoption.recall(groups, records, BOOT)
-        [survivor] = recall.memory.survivors
+        recall = adoption.rebuild(groups, records, BOOT)
+        [survivor] = recall.state.attempts
         assert survivor.recorded
         assert survivor.status is not None
         assert (survivor.status.code, survivor.reason) == (3, "exited")
-        assert recall.memory.floors == {"default/web.0": 5, "default/old.0": 8, "default/f.0": 3}
+        assert recall.state.floors == {"default/web.0": 5, "default/old.0": 8, "default/f.0": 3}
         records = json.loads(json.dumps(recall.records))

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from agents.sandboxer import events as ev
 from agents.sandboxer import exit_status, fence
-from agents.sandboxer.adoption import Verdict, judged, recall
-from agents.sandboxer.birth import WAITING_NAME
+from agents.sandboxer.adoption import Verdict, classify_process, rebuild
+from agents.sandboxer.birth import PRE_EXEC_NAME
 from agents.sandboxer.fence import Lease
-from agents.sandboxer.journal_file import Record, line_of, parse, torn_bytes
+from agents.sandboxer.journal_file import Record, encode_record, parse, torn_bytes
 from agents.sandboxer.linux import ProcessStat
 from tests.support.sandboxer_driver import CALLER, Driver, of, spec
 
@@ -32,12 +32,12 @@ ZOMBIE = replace(STAT, state="Z", wait_status=3 << 8)
         (STAT, 700, False, Verdict.GONE),
         (ZOMBIE, 700, False, Verdict.OURS),
         (ZOMBIE, 701, False, Verdict.GONE),
-        (replace(STAT, name=WAITING_NAME), 700, True, Verdict.WAITS),
-        (replace(ZOMBIE, name=WAITING_NAME), 700, False, Verdict.WAITS),
+        (replace(STAT, name=PRE_EXEC_NAME), 700, True, Verdict.PRE_EXEC),
+        (replace(ZOMBIE, name=PRE_EXEC_NAME), 700, False, Verdict.PRE_EXEC),
     ],
 )
 def test_pid_matches_only_with_its_start_time_and_cgroup(stat, ticks, in_group, verdict) -> None:
-    assert judged(stat, ticks, lambda: in_group) is verdict
+    assert classify_process(stat, ticks, lambda: in_group) is verdict
 
 
 class Told:
@@ -49,10 +49,10 @@ class Told:
     def stat(self, pid: int) -> ProcessStat | None:
         return self._stat
 
-    def told(self, pidfd: int) -> int | None:
+    def reaped_status(self, pidfd: int) -> int | None:
         return self._told
 
-    def sees_zombies(self) -> bool:
+    def can_read_zombie_status(self) -> bool:
         return self._root
 
     def signal(self, pidfd: int, number: int) -> bool:
@@ -73,13 +73,13 @@ class Told:
     ],
 )
 def test_adopted_exit_status_comes_from_the_pidfd_or_the_zombie(kernel: Any, status) -> None:
-    assert exit_status.of_stranger(kernel, 40, 3) == status
+    assert exit_status.adopted_wait_status(kernel, 40, 3) == status
 
 
 def test_missing_wait_status_is_never_decoded_as_an_exit_code() -> None:
-    assert not exit_status.decoded(None).known
-    assert (exit_status.decoded(3 << 8).code, exit_status.decoded(9).signal) == (3, 9)
-    assert exit_status.decoded(0).code == 0
+    assert not exit_status.decode_wait_status(None).known
+    assert (exit_status.decode_wait_status(3 << 8).code, exit_status.decode_wait_status(9).signal) == (3, 9)
+    assert exit_status.decode_wait_status(0).code == 0
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_may_run_checks_the_lease(on_disconnect, registration, now_ns, may) -> N
 
 def test_journal_truncated_anywhere_keeps_whole_records_and_accepts_appends() -> None:
     records = [{"k": "fence", "a": f"default/w.{number}", "e": number} for number in range(3)]
-    lines = [line_of(record) for record in records]
+    lines = [encode_record(record) for record in records]
     data = b"".join(lines)
     for cut in range(len(data) + 1):
         torn = data[:cut]
@@ -106,8 +106,8 @@ def test_journal_truncated_anywhere_keeps_whole_records_and_accepts_appends() ->
         kept = parse(whole).records
         assert kept == records[: len(kept)]
         assert whole == b"".join(lines[: len(kept)])
-        assert parse(torn).damaged == 0, "a torn end is no damage"
-        assert parse(whole + line_of({"k": "boot"})).records == [*kept, {"k": "boot"}]
+        assert parse(torn).corrupt == 0, "a torn end is no damage"
+        assert parse(whole + encode_record({"k": "boot"})).records == [*kept, {"k": "boot"}]
 
 
 @given(
@@ -123,11 +123,11 @@ def test_fences_survive_any_number_of_restarts(deeds: list[tuple[bool, str, int]
     for deed in [*deeds, None, None]:
         if deed is None:
             floors = {allocation: node.core.floor(allocation) for allocation in ("default/a.0", "default/b.0")}
-            written = [effect.record for effect in of(node.effects, ev.Journal)]
-            recalled = recall(nothing_runs, compacted + written, "boot-1")
-            node, compacted = Driver(recalled.memory), recalled.records
+            written = [effect.record for effect in of(node.effects, ev.AppendJournal)]
+            recalled = rebuild(nothing_runs, compacted + written, "boot-1")
+            node, compacted = Driver(recalled.state), recalled.records
             assert {allocation: node.core.floor(allocation) for allocation in floors} == floors
         elif deed[0]:
-            node.step(ev.StartAsked(CALLER, spec(*deed[1:])))
+            node.step(ev.StartRequested(CALLER, spec(*deed[1:])))
         else:
-            node.step(ev.StopAsked(CALLER, *deed[1:], 0))
+            node.step(ev.StopRequested(CALLER, *deed[1:], 0))

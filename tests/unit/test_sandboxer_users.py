@@ -12,13 +12,13 @@ import pytest
 from agents.sandboxer import users
 from agents.sandboxer.launcher import Launcher
 from agents.sandboxer.output import Outputs
-from agents.sandboxer.users import BLOCK, NoUsers, Users, claim, parse_range
+from agents.sandboxer.users import BLOCK_SIZE, UidsUnavailable, UidAllocator, claim, parse_range
 
 FIRST = 1 << 30
 
 
 def only(blocks: int) -> range:
-    return range(FIRST, FIRST + blocks * BLOCK)
+    return range(FIRST, FIRST + blocks * BLOCK_SIZE)
 
 
 @pytest.mark.parametrize(
@@ -33,20 +33,20 @@ def only(blocks: int) -> range:
 def test_a_range_is_cut_to_whole_blocks(text: str, first: int, last: int) -> None:
     numbers = parse_range(text)
     assert (numbers.start, numbers.stop - 1) == (first, last)
-    assert numbers.start % BLOCK == len(numbers) % BLOCK == 0
+    assert numbers.start % BLOCK_SIZE == len(numbers) % BLOCK_SIZE == 0
 
 
 @pytest.mark.parametrize("text", ["x", "1:", "100000:8192", "0:8192", "8192:8191", "4294959104:8192", "99999999999:1"])
 def test_a_range_without_a_block_is_refused_with_the_range(text: str) -> None:
-    with pytest.raises(NoUsers, match=text):
+    with pytest.raises(UidsUnavailable, match=text):
         parse_range(text)
 
 
 def test_nodes_of_one_machine_never_have_the_same_block(tmp_path: Path) -> None:
     directory = str(tmp_path / "a/claims")
     claimed = [claim(only(3), f"node {number}", directory) for number in range(3)]
-    assert sorted(item.first for item in claimed) == [FIRST, FIRST + BLOCK, FIRST + 2 * BLOCK]
-    with pytest.raises(NoUsers, match="other nodes on this machine"):
+    assert sorted(item.first for item in claimed) == [FIRST, FIRST + BLOCK_SIZE, FIRST + 2 * BLOCK_SIZE]
+    with pytest.raises(UidsUnavailable, match="other nodes on this machine"):
         claim(only(3), "node 3", directory)
     claimed[1].close()
     assert claim(only(3), "node 3", directory).first == claimed[1].first
@@ -60,14 +60,14 @@ def test_block_stays_claimed_while_an_init_holds_the_lock(tmp_path: Path) -> Non
     assert claim(only(2), "other", directory).first != first.first
     second = claim(only(2), "node", directory)
     assert second.first == first.first
-    block = range(first.first, first.first + BLOCK)
+    block = range(first.first, first.first + BLOCK_SIZE)
     of_another = os.dup(second.lock)
     os.close(of_an_init)
     os.close(second.lock)  # killed as well
-    with pytest.raises(NoUsers):
+    with pytest.raises(UidsUnavailable):
         claim(block, "third", directory)
     claim(block, "node", directory).close()  # ended in order, which does not give back what another still has
-    with pytest.raises(NoUsers):
+    with pytest.raises(UidsUnavailable):
         claim(block, "third", directory)
     os.close(of_another)  # and with the last of them it is free
     assert claim(block, "third", directory).first == first.first
@@ -88,21 +88,21 @@ def test_concurrently_released_claim_is_not_treated_as_held(tmp_path: Path, monk
 
     monkeypatch.setattr(users.fcntl, "flock", flock)
     mine = claim(only(1), "mine", directory)
-    with pytest.raises(NoUsers):
+    with pytest.raises(UidsUnavailable):
         claim(only(1), "third", directory)
-    assert os.stat(f"{directory}/{FIRST // BLOCK}").st_ino == os.fstat(mine.lock).st_ino
+    assert os.stat(f"{directory}/{FIRST // BLOCK_SIZE}").st_ino == os.fstat(mine.lock).st_ino
 
 
 def test_uid_is_not_reused_while_its_attempt_is_retained(tmp_path: Path) -> None:
-    node = Users(FIRST, -1, str(tmp_path / "none"))
+    node = UidAllocator(FIRST, -1, str(tmp_path / "none"))
     node.adopt("kept", FIRST + 7)
-    given = [node.take(f"w{number}") for number in range(BLOCK - 1)]
-    assert len({*given, FIRST + 7}) == BLOCK
-    with pytest.raises(NoUsers, match="in use"):
-        node.take("one too many")
+    given = [node.allocate(f"w{number}") for number in range(BLOCK_SIZE - 1)]
+    assert len({*given, FIRST + 7}) == BLOCK_SIZE
+    with pytest.raises(UidsUnavailable, match="in use"):
+        node.allocate("one too many")
     node.free("kept")
     node.free("unknown")
-    assert node.take("next") == FIRST + 7
+    assert node.allocate("next") == FIRST + 7
 
 
 def test_exited_attempt_keeps_its_uid_until_its_output_is_discarded(tmp_path: Path) -> None:
@@ -110,19 +110,19 @@ def test_exited_attempt_keeps_its_uid_until_its_output_is_discarded(tmp_path: Pa
     outputs = Outputs(str(tmp_path / "allocations"), 1 << 20)
     for fd in outputs.open("old@1", me if os.getuid() == 0 else 0):
         os.close(fd)
-    node = Users(me - 7, -1, str(tmp_path / "none"))
+    node = UidAllocator(me - 7, -1, str(tmp_path / "none"))
     nothing: Any = SimpleNamespace(boot_id=lambda: "boot")
     launcher = Launcher(nothing, outputs, nothing, nothing, nothing, {}, node)
-    assert me not in {node.take(f"w{number}") for number in range(BLOCK - 1)}
+    assert me not in {node.allocate(f"w{number}") for number in range(BLOCK_SIZE - 1)}
     launcher.discard("old@1")
     assert not os.path.exists(outputs.path("old@1"))
-    assert node.take("next") == me
+    assert node.allocate("next") == me
 
 
 def test_uids_are_allocated_round_robin(tmp_path: Path) -> None:
-    node = Users(FIRST, -1, str(tmp_path / "none"))
+    node = UidAllocator(FIRST, -1, str(tmp_path / "none"))
     given = []
-    for _ in range(BLOCK):
-        given.append(node.take("w"))
+    for _ in range(BLOCK_SIZE):
+        given.append(node.allocate("w"))
         node.free("w")
-    assert len(set(given)) == BLOCK
+    assert len(set(given)) == BLOCK_SIZE

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from chaos.scenario.faults import Injector
-from chaos.scenario.live import tell_healed
-from chaos.scenario.model import Lease, Step
+from chaos.scenario.faults import Nemesis
+from chaos.scenario.live import trace_heals
+from chaos.scenario.model import ScheduledFault, Step
 from chaos.scenario.selectors import Roles
-from chaos.trace.faults import afflictions
+from chaos.trace.faults import fault_intervals
 from chaos.trace.reader import read_trace
 from tests.support.trace_maker import good_run
 
@@ -53,9 +53,9 @@ def test_process_stays_down_until_its_last_fault_is_healed(fault: Any, ends: str
             processes=processes, links=None, tracer=SimpleNamespace(emit=lambda *_, **__: "")
         )
         view: Any = SimpleNamespace(roles=roles)
-        injector = Injector(backend, view, Random(1), "r")
+        injector = Nemesis(backend, view, Random(1), "r")
         for id, target in (("one", "replica:n1"), ("two", "replicas")):
-            await injector.fire(Lease(id, Step("0s", fault=fault, target=target), 0, 1))
+            await injector.inject(ScheduledFault(id, Step("0s", fault=fault, target=target), 0, 1))
         processes.asked.clear()
         await injector.heal("one")
         assert processes.asked == []
@@ -70,7 +70,7 @@ def test_manual_heal_closes_open_faults_in_the_trace(tmp_path: Path) -> None:
     made.emit("client", "fault", id="r-f1:a1", kind="pause", target="a1", args={}, by={"rule": "SIGSTOP"})
     made.trace(tmp_path)
     for _ in range(2):
-        tell_healed(tmp_path)
+        trace_heals(tmp_path)
     trace = read_trace(tmp_path)
-    assert [fault.nodes for fault in afflictions(trace) if fault.heal is None] == []
+    assert [fault.nodes for fault in fault_intervals(trace) if fault.heal is None] == []
     assert len([event for event in trace.kind("heal") if event.text("id") == "r-f1:a1"]) == 1

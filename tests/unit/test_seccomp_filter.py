@@ -43,17 +43,22 @@ def verdict(machine: str, number: int, *arguments: int, arch: int | None = None)
 
 @MACHINES
 def test_exactly_the_listed_numbers_are_allowed(machine: str) -> None:
-    listed = set(syscalls.allowed(machine).values())
-    checked = set(syscalls.numbers(syscalls.CHECKED, machine).values())
-    absent = set(syscalls.numbers(syscalls.ABSENT, machine).values())
+    listed = set(syscalls.allowed_syscalls(machine).values())
+    checked = set(syscalls.syscall_numbers(syscalls.ARGUMENT_CHECKED, machine).values())
+    absent = set(syscalls.syscall_numbers(syscalls.UNIMPLEMENTED, machine).values())
     assert not listed & (checked | absent)
-    for number in set(range(syscalls.NEWEST + 1)) - checked - absent:
+    for number in set(range(syscalls.NEWEST_SYSCALL + 1)) - checked - absent:
         assert verdict(machine, number) == (ALLOW if number in listed else ERRNO | errno.EPERM), number
 
 
 @MACHINES
 def test_newer_and_uninspectable_syscalls_return_enosys(machine: str) -> None:
-    for number in (syscalls.NEWEST + 1, 600, 0x3FFF_FFFF, *syscalls.numbers(syscalls.ABSENT, machine).values()):
+    for number in (
+        syscalls.NEWEST_SYSCALL + 1,
+        600,
+        0x3FFF_FFFF,
+        *syscalls.syscall_numbers(syscalls.UNIMPLEMENTED, machine).values(),
+    ):
         assert verdict(machine, number) == ERRNO | errno.ENOSYS
 
 
@@ -69,7 +74,7 @@ def test_x32_syscalls_return_enosys() -> None:
 
 @MACHINES
 def test_clone_makes_processes_and_threads_but_no_namespaces(machine: str) -> None:
-    clone = syscalls.CHECKED["clone"][syscalls.MACHINES.index(machine)]
+    clone = syscalls.ARGUMENT_CHECKED["clone"][syscalls.MACHINES.index(machine)]
     assert verdict(machine, clone, 17) == ALLOW
     assert verdict(machine, clone, 0x3D0F00) == ALLOW, "a thread, as libc makes it"
     for flag in (0x0002_0000, 0x0200_0000, 0x0400_0000, 0x0800_0000, 0x1000_0000, 0x2000_0000, 0x4000_0000):
@@ -79,18 +84,20 @@ def test_clone_makes_processes_and_threads_but_no_namespaces(machine: str) -> No
 @MACHINES
 def test_socket_families_are_limited_and_terminal_injection_is_denied(machine: str) -> None:
     column = syscalls.MACHINES.index(machine)
-    allowed = [family for family in range(50) if verdict(machine, syscalls.CHECKED["socket"][column], family) == ALLOW]
+    allowed = [
+        family for family in range(50) if verdict(machine, syscalls.ARGUMENT_CHECKED["socket"][column], family) == ALLOW
+    ]
     assert allowed == list(seccomp.SOCKET_FAMILIES)
-    ioctl = syscalls.CHECKED["ioctl"][column]
+    ioctl = syscalls.ARGUMENT_CHECKED["ioctl"][column]
     assert verdict(machine, ioctl, 0, 0x5401) == ALLOW
     for request in seccomp.TERMINAL_INJECTION:
         assert verdict(machine, ioctl, 0, request) == ERRNO | errno.EPERM
 
 
 def test_allowlist_is_short_and_has_no_dangerous_syscalls() -> None:
-    names = set(syscalls.allowed("x86_64")) | set(syscalls.CHECKED)
+    names = set(syscalls.allowed_syscalls("x86_64")) | set(syscalls.ARGUMENT_CHECKED)
     assert len(names) < 300
-    assert set(syscalls.allowed("aarch64")) <= set(syscalls.allowed("x86_64"))
+    assert set(syscalls.allowed_syscalls("aarch64")) <= set(syscalls.allowed_syscalls("x86_64"))
     beyond = "ptrace mount umount2 pivot_root setns unshare keyctl add_key bpf perf_event_open init_module reboot"
     beyond += " swapon process_vm_readv kexec_load userfaultfd open_by_handle_at iopl chroot sethostname settimeofday"
     assert not names & set(beyond.split())

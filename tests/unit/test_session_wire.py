@@ -9,7 +9,7 @@ import pytest
 from cluster.clock import SystemClock
 from cluster.trace import Tracer
 from scheduler.session import StatusCommitted
-from scheduler.session_wire import SEND_S, SessionLost, SessionWire
+from scheduler.session_wire import SEND_S, SessionLost, SessionConnection
 from tests.support.virtual_loop import run_virtually
 
 
@@ -41,8 +41,8 @@ class StuckChannel:
         pass
 
 
-def _wire(channel: StuckChannel) -> SessionWire:
-    return SessionWire(channel, Tracer("n1", None, SystemClock(), incarnation="01"), "a1")
+def _wire(channel: StuckChannel) -> SessionConnection:
+    return SessionConnection(channel, Tracer("n1", None, SystemClock(), incarnation="01"), "a1")
 
 
 def test_agent_that_stops_reading_loses_its_session():

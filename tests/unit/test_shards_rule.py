@@ -7,13 +7,21 @@ import random
 import pytest
 
 from cluster.ring import positions
-from cluster.shards import HISTORY_MAX, MOVE_PAUSE_MS, Assigned, arcs_in_both, moved_share, next_owners, ring_of
+from cluster.shards import (
+    HISTORY_MAX,
+    MOVE_PAUSE_MS,
+    ShardAssignment,
+    changes_overlap,
+    moved_share,
+    next_owners,
+    ring_of,
+)
 
 ALL = ("n1", "n2", "n3")
 
 
-def history(*steps: tuple[int, tuple[str, ...]]) -> tuple[Assigned, ...]:
-    return tuple(Assigned(number + 1, time_ms, owners) for number, (time_ms, owners) in enumerate(steps))
+def history(*steps: tuple[int, tuple[str, ...]]) -> tuple[ShardAssignment, ...]:
+    return tuple(ShardAssignment(number + 1, time_ms, owners) for number, (time_ms, owners) in enumerate(steps))
 
 
 def test_first_owners_are_the_live_replicas() -> None:
@@ -51,34 +59,34 @@ def test_clock_set_back_does_not_block_moves() -> None:
 
 
 def test_one_replica_joining_and_leaving_moves_the_same_shards() -> None:
-    assert arcs_in_both((ALL, ("n1", "n3")), (("n1", "n3"), ALL))
-    assert not arcs_in_both((ALL, ALL), (ALL, ("n1", "n3")))
+    assert changes_overlap((ALL, ("n1", "n3")), (("n1", "n3"), ALL))
+    assert not changes_overlap((ALL, ALL), (ALL, ("n1", "n3")))
     assert moved_share(ALL, ("n1", "n3")) == pytest.approx(ring_of(ALL).shares()["n2"])
     assert moved_share(ALL, ALL) == 0.0
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_no_shard_moves_twice_in_ten_seconds_under_any_failures(seed: int) -> None:
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     names = ["n1", "n2", "n3", "n4", "n5"]
     keys = positions(f"key-{number}" for number in range(500))
-    past: tuple[Assigned, ...] = ()
+    past: tuple[ShardAssignment, ...] = ()
     moved_ms = [-MOVE_PAUSE_MS] * len(keys)
     owners: list[str] = []
     changes = 0
     for now_ms in range(0, 120_000, 500):
-        live = ["n1", *(name for name in names[1:] if dice.random() < 0.9)]
+        live = ["n1", *(name for name in names[1:] if rng.random() < 0.9)]
         chosen = next_owners(past, live, now_ms)
         if chosen is None:
             continue
         changes += 1
         assert chosen == tuple(live)
         ring = ring_of(chosen)
-        now_owners = [ring.owners[number] for number in ring.numbers_at(keys).tolist()]
+        now_owners = [ring.owners[number] for number in ring.owner_indexes_at(keys).tolist()]
         for number, (old, new) in enumerate(zip(owners, now_owners, strict=False)):
             if old != new:
                 assert now_ms - moved_ms[number] >= MOVE_PAUSE_MS, "an arc moved twice"
                 moved_ms[number] = now_ms
         owners = now_owners
-        past = (*past, Assigned(len(past) + 1, now_ms, chosen))[-HISTORY_MAX:]
+        past = (*past, ShardAssignment(len(past) + 1, now_ms, chosen))[-HISTORY_MAX:]
     assert changes > 4

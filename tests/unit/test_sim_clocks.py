@@ -127,7 +127,7 @@ def test_standard_library_uses_the_machines_clock_and_seeded_randomness() -> Non
         assert time.perf_counter() == time.monotonic() == asyncio.get_running_loop().time()
         with pytest.raises(RuntimeError):
             time.sleep(1)  # noqa: ASYNC251  it must not
-        return os.urandom(8), secrets.token_hex(8), uuid.uuid4(), host.dice.token(8)
+        return os.urandom(8), secrets.token_hex(8), uuid.uuid4(), host.rng.token(8)
 
     def drawn(seed: int) -> tuple[object, ...]:
         with World(seed) as world:

@@ -45,11 +45,11 @@ def number_of(made: Any) -> int:
 def test_nothing_is_lost_and_plain_callbacks_keep_their_order(
     policy: Policy, seed: int, kinds: list[int | None]
 ) -> None:
-    dice, choose, ready = Random(seed), chooser(policy, Random(seed)), deque[SimHandle]()
+    rng, choose, ready = Random(seed), chooser(policy, Random(seed)), deque[SimHandle]()
     waiting = [handle(number, kind) for number, kind in enumerate(kinds)]
     taken: list[Any] = []
     while waiting or ready:
-        if waiting and dice.random() < 0.6:
+        if waiting and rng.random() < 0.6:
             ready.append(waiting.pop(0))
         elif ready:
             taken.append(choose(ready))

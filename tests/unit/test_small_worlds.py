@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from scheduler.engine.drafts import draft
+from scheduler.engine.drafts import make_plan
 from scheduler.engine.second_look import WAITED_MS
 from tests.support.scheduler_world import GIB, World, job
 
@@ -42,28 +42,28 @@ def optimum(nodes: list[tuple[int, int]], tasks: list[Task]) -> int:
     return best
 
 
-def gap(dice: Random) -> float:
+def gap(rng: Random) -> float:
     """Share of the optimum that one random world's draft misses."""
-    nodes = [(dice.choice((4, 8, 16)), dice.choice((8, 16, 32))) for _ in range(dice.randint(2, 4))]
+    nodes = [(rng.choice((4, 8, 16)), rng.choice((8, 16, 32))) for _ in range(rng.randint(2, 4))]
     tasks, world = list[Task](), World()
     for number, (cores, memory) in enumerate(nodes):
         world.register(f"a{number}", cpu=cores * 1000, memory=memory * GIB)
-    for number in range(dice.randint(2, 7)):
-        priority, cores, memory = dice.choice((0, 0, 5, 10)), dice.randint(1, 8), dice.randint(1, 16)
-        copies = dice.choice((1, 1, 2))
+    for number in range(rng.randint(2, 7)):
+        priority, cores, memory = rng.choice((0, 0, 5, 10)), rng.randint(1, 8), rng.randint(1, 16)
+        copies = rng.choice((1, 1, 2))
         request = {"cpu_millicores": cores * 1000, "memory_bytes": memory * GIB}
         world.submit(job(f"j{number}", replicas=copies, priority=priority, **request))
         tasks += [(WORTH[priority], cores, memory)] * copies
-    made = draft(world.state, world.now_ms)
+    made = make_plan(world.state, world.now_ms)
     assert world.plan(*made.placements).refused == ()
-    placed = sum(WORTH[world.state.books.locate(each.allocation)[0].spec.priority] for each in made.placements)
+    placed = sum(WORTH[world.state.store.locate(each.allocation)[0].spec.priority] for each in made.placements)
     best = optimum(nodes, tasks)
     return 1 - placed / best if best else 0.0
 
 
 def test_plan_places_nearly_as_much_as_the_optimum() -> None:
-    dice = Random(20)
-    gaps = sorted(gap(dice) for _ in range(WORLDS))
+    rng = Random(20)
+    gaps = sorted(gap(rng) for _ in range(WORLDS))
     assert gaps[0] >= 0
     assert gaps[WORLDS // 2] == 0
     assert gaps[WORLDS * 95 // 100] <= 0.05
@@ -74,10 +74,10 @@ def test_small_jobs_overtake_a_large_job_only_while_it_is_new() -> None:
     world.submit(job("large", cpu_millicores=4000))
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
-    fresh = draft(world.state, world.now_ms)
+    fresh = make_plan(world.state, world.now_ms)
     assert [each.allocation for each in fresh.placements] == ["default/b.0", "default/c.0"]
     assert fresh.blocked == ("default/large",)
-    later = draft(world.state, world.now_ms + WAITED_MS)
+    later = make_plan(world.state, world.now_ms + WAITED_MS)
     assert [each.allocation for each in later.placements] == ["default/large.0"]
     assert sorted(later.blocked) == ["default/b", "default/c"]
 
@@ -87,4 +87,4 @@ def test_higher_priority_is_not_traded_for_more_lower_priority() -> None:
     world.submit(job("large", cpu_millicores=4000, priority=5))
     for name in ("b", "c"):
         world.submit(job(name, cpu_millicores=2000))
-    assert [each.allocation for each in draft(world.state, world.now_ms).placements] == ["default/large.0"]
+    assert [each.allocation for each in make_plan(world.state, world.now_ms).placements] == ["default/large.0"]

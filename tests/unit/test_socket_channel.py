@@ -13,7 +13,7 @@ import pytest
 import uvloop
 
 from cluster.aiohttp_network import AiohttpNetwork, SocketChannel
-from cluster.network import ChannelClosed, Knock
+from cluster.network import ChannelClosed, UpgradeRequest
 from tests.support.link_bed import until
 
 UPGRADE = (
@@ -30,11 +30,11 @@ async def opened(sent: bytes = b"") -> AsyncIterator[tuple[Any, asyncio.StreamRe
     accepted: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     done = asyncio.Event()
 
-    async def on_knock(knock: Knock) -> None:
-        accepted.set_result(await knock.accept(frame_bytes_max=1 << 20, close_s=0.1))
+    async def on_upgrade(request: UpgradeRequest) -> None:
+        accepted.set_result(await request.accept(frame_bytes_max=1 << 20, close_s=0.1))
         await done.wait()
 
-    listening = await AiohttpNetwork().listen("127.0.0.1:0", key="x", sockets={"/ws": on_knock})
+    listening = await AiohttpNetwork().listen("127.0.0.1:0", key="x", sockets={"/ws": on_upgrade})
     reader, writer = await asyncio.open_connection(*listening.address.split(":"), limit=1 << 17)
     writer.write(UPGRADE)
     await reader.readuntil(b"\r\n\r\n")

@@ -12,17 +12,17 @@ from msgspec.structs import replace
 
 from raft.errors import StateDiverged
 from raft.messages import COMMAND, Entry
-from raft.status import Standing
-from scheduler.api.ready import unready
+from raft.status import ConsistencyStatus
+from scheduler.api.ready import not_ready_reason
 from scheduler.api.table import routes
-from scheduler.changelog import Changelog
+from scheduler.changelog import EventBroker
 from scheduler.commands import RegisterNode, SetNodeState, encode
-from scheduler.fingerprint import Fingerprint
-from scheduler.machine import Machine
+from scheduler.fingerprint import StateDigester
+from scheduler.machine import RaftStateMachine
 from scheduler.model import Capacity
-from scheduler.roster import Row, verdict
-from scheduler.standing import Guard
-from scheduler.state import State
+from scheduler.roster import ReplicaStatus, quorum_health
+from scheduler.standing import ConsistencyGuard
+from scheduler.state import FSM
 
 REGISTER = encode(RegisterNode("a1", "i1", "b1", Capacity(1000, 1 << 30, 1000), "none", "", "127.0.0.1", 1))
 CORDON = encode(SetNodeState("a1", "cordoned", 2))
@@ -40,13 +40,13 @@ class Sessions:
 
 
 class Bed:
-    def __init__(self, standing: Standing = Standing.OK) -> None:
+    def __init__(self, standing: ConsistencyStatus = ConsistencyStatus.OK) -> None:
         self.standing = standing
         self.sessions = Sessions()
         self.paused = 0
-        self.guard = Guard(
+        self.guard = ConsistencyGuard(
             node="n1",
-            standing=lambda: self.standing,
+            status=lambda: self.standing,
             sessions=self.sessions,
             pause=self._pause,
             log=structlog.get_logger(),
@@ -55,7 +55,7 @@ class Bed:
     def _pause(self) -> None:
         self.paused += 1
 
-    async def becomes(self, standing: Standing) -> None:
+    async def becomes(self, standing: ConsistencyStatus) -> None:
         self.standing = standing
         self.guard.changed()
         for _ in range(3):
@@ -66,13 +66,13 @@ async def test_agents_are_disconnected_and_scheduling_pauses_until_the_state_is_
     bed = Bed()
     running = asyncio.ensure_future(bed.guard.run())
     bed.guard.check()
-    await bed.becomes(Standing.DIVERGED)
+    await bed.becomes(ConsistencyStatus.DIVERGED)
     with pytest.raises(StateDiverged) as caught:
         bed.guard.check()
     assert caught.value.retryable
     assert caught.value.hint
     assert (bed.sessions.calls, bed.paused) == (["suspend"], 1)
-    await bed.becomes(Standing.OK)
+    await bed.becomes(ConsistencyStatus.OK)
     bed.guard.check()
     assert (bed.sessions.calls, bed.paused) == (["suspend", "resume"], 1)
     running.cancel()
@@ -81,7 +81,7 @@ async def test_agents_are_disconnected_and_scheduling_pauses_until_the_state_is_
 async def test_split_cluster_keeps_serving_reads_and_agents() -> None:
     bed = Bed()
     running = asyncio.ensure_future(bed.guard.run())
-    await bed.becomes(Standing.SPLIT)
+    await bed.becomes(ConsistencyStatus.SPLIT)
     bed.guard.check()
     assert "writes are halted" in bed.guard.alert
     assert bed.sessions.calls == []
@@ -89,7 +89,7 @@ async def test_split_cluster_keeps_serving_reads_and_agents() -> None:
 
 
 async def test_replica_that_starts_diverged_serves_nothing() -> None:
-    bed = Bed(Standing.DIVERGED)
+    bed = Bed(ConsistencyStatus.DIVERGED)
     running = asyncio.ensure_future(bed.guard.run())
     await asyncio.sleep(0)
     assert (bed.sessions.calls, bed.paused) == (["suspend"], 1)
@@ -100,7 +100,7 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     def refuse() -> None:
         raise StateDiverged("no", hint="ask another")
 
-    services: Any = SimpleNamespace(usable=refuse, state=State(), roster=None, members=None, clients=None, node="n1")
+    services: Any = SimpleNamespace(usable=refuse, state=FSM(), roster=None, members=None, clients=None, node="n1")
     nothing: Any = SimpleNamespace(stream=None, ls=None, render=lambda: b"")
     served = []
     for route in routes(services, nothing, nothing, nothing):
@@ -117,26 +117,26 @@ async def test_only_requests_that_use_the_state_are_rejected() -> None:
     assert sorted(others) == ["/healthz", "/metrics", "/readyz", "/v1/status", "/v1/trace", "/v1/trace/{file}"]
 
 
-def rows(*standings: Standing) -> list[Row]:
+def rows(*standings: ConsistencyStatus) -> list[ReplicaStatus]:
     roles = ("leader", "follower", "follower")
     return [
-        Row(f"n{number}", role, 4, "n1", 10, 10, standing=standing.value)
+        ReplicaStatus(f"n{number}", role, 4, "n1", 10, 10, consistency=standing.value)
         for number, (role, standing) in enumerate(zip(roles, standings, strict=True), 1)
     ]
 
 
 def test_cluster_is_available_with_one_diverged_replica_but_not_when_split() -> None:
-    found = verdict(rows(Standing.OK, Standing.DIVERGED, Standing.OK))
+    found = quorum_health(rows(ConsistencyStatus.OK, ConsistencyStatus.DIVERGED, ConsistencyStatus.OK))
     assert (found.available, found.survives) == (True, 1), "its log and vote count"
-    found = verdict(rows(Standing.SPLIT, Standing.SPLIT, Standing.SPLIT))
+    found = quorum_health(rows(ConsistencyStatus.SPLIT, ConsistencyStatus.SPLIT, ConsistencyStatus.SPLIT))
     assert not found.available
     assert "no majority agrees" in found.why
 
 
 def test_diverged_replica_is_not_ready() -> None:
-    [row, _, _] = rows(Standing.OK, Standing.OK, Standing.OK)
-    assert unready(row) == ""
-    assert "restored from a snapshot" in unready(replace(row, standing=Standing.DIVERGED.value))
+    [row, _, _] = rows(ConsistencyStatus.OK, ConsistencyStatus.OK, ConsistencyStatus.OK)
+    assert not_ready_reason(row) == ""
+    assert "restored from a snapshot" in not_ready_reason(replace(row, consistency=ConsistencyStatus.DIVERGED.value))
 
 
 class Seen:
@@ -148,31 +148,31 @@ class Seen:
 
 
 async def test_reapplied_entries_are_not_published_again() -> None:
-    seen, state = Seen(), State()
-    made = Machine(state, observer=seen, changelog=Changelog(), log=structlog.get_logger())
-    fingerprint = Fingerprint(state)
+    seen, state = Seen(), FSM()
+    made = RaftStateMachine(state, observer=seen, event_broker=EventBroker(), log=structlog.get_logger())
+    fingerprint = StateDigester(state)
     made.apply([Entry(1, 1, COMMAND, REGISTER)])
     frozen = made.freeze()
     made.apply([Entry(1, 2, COMMAND, CORDON)])
-    told, before = list(seen.kinds), await fingerprint.now()
+    told, before = list(seen.kinds), await fingerprint.digest()
     made.restore(1, 1, list(frozen.chunks()))
-    assert made.changelog.forgotten_index == 2, "followers of events are told of a gap"
+    assert made.event_broker.dropped_index == 2, "followers of events are told of a gap"
     [result] = made.apply([Entry(1, 2, COMMAND, CORDON)])
     assert result is not None
     assert seen.kinds == told
-    assert await fingerprint.now() == before
+    assert await fingerprint.digest() == before
     made.apply([Entry(1, 3, COMMAND, encode(SetNodeState("a1", "ready", 3)))])
     assert len(seen.kinds) > len(told)
-    assert made.changelog.after(0, 10)[:2] == (3, 1)
+    assert made.event_broker.after(0, 10)[:2] == (3, 1)
 
 
 async def test_cached_digest_is_dropped_when_the_state_is_replaced() -> None:
-    state, wrong = State(), State()
-    fingerprint = Fingerprint(wrong)
+    state, wrong = FSM(), FSM()
+    fingerprint = StateDigester(wrong)
     for each, name in ((state, "ready"), (wrong, "cordoned")):
         each.apply(1, 1, REGISTER)
         each.apply(2, 1, encode(SetNodeState("a1", name, 2)))  # type: ignore[arg-type]
     frozen = state.freeze()
-    before = await fingerprint.now()
+    before = await fingerprint.digest()
     wrong.restore(2, 1, list(frozen.chunks()))
-    assert await fingerprint.now() == (2, frozen.digest()) != before
+    assert await fingerprint.digest() == (2, frozen.digest()) != before

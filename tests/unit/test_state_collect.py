@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from scheduler import commands
-from scheduler.state import State
-from scheduler.state.collecting import FINISHED_KEPT_MS, due
+from scheduler.state import FSM
+from scheduler.state.collecting import FINISHED_KEPT_MS, gc_due
 from scheduler.state.columns import GENERATION
 from tests.support.scheduler_world import BAD, LOST, World, job
 
@@ -33,24 +33,24 @@ def test_a_finished_job_is_kept_for_an_hour_and_then_forgotten_with_its_rows() -
     world = World("a1")
     world.submit(job("done", kind="batch", command=("/bin/first",)))
     finished(world, "done", replicas=3)
-    assert due(world.state.books, world.now_ms + HOUR_MS) is None
-    command = due(world.state.books, world.now_ms + HOUR_MS + 1)
+    assert gc_due(world.state.store, world.now_ms + HOUR_MS) is None
+    command = gc_due(world.state.store, world.now_ms + HOUR_MS + 1)
     assert command is not None
-    rows = world.state.books.attempts.table
+    rows = world.state.store.attempts.table
     done = world.apply(command)
     assert (done.jobs, done.changes[0][1]["rows"]) == (("default/done",), 0)
     assert names(world) == []
     assert rows.rows == rows.free_rows() == 3
-    assert len(world.state.books.jobs.revisions) == 0
+    assert len(world.state.store.jobs.revisions) == 0
     assert world.state.job("default/done") is None
-    assert due(world.state.books, 10**12) is None
+    assert gc_due(world.state.store, 10**12) is None
 
 
 def test_a_row_is_used_again_under_a_new_generation() -> None:
     world = World("a1")
     finished(world, "done")
     collect(world, keep=0)
-    generation = world.state.books.attempts.table.columns[GENERATION]
+    generation = world.state.store.attempts.table.columns[GENERATION]
     assert generation[0] == 1
     finished(world, "next")
     collect(world, keep=0)
@@ -71,7 +71,7 @@ def test_live_pending_and_backing_off_jobs_are_never_collected() -> None:
     world.ends("default/half.0")
     world.now_ms += 10 * HOUR_MS
     assert collect(world, before_ms=world.now_ms, keep=0) == ()
-    assert due(world.state.books, world.now_ms) is None
+    assert gc_due(world.state.store, world.now_ms) is None
     world.ends("default/stopping.0")
     world.ends("default/half.1")
     assert collect(world, before_ms=world.now_ms + 1, keep=0) == ("default/stopping", "default/half")
@@ -87,7 +87,7 @@ def test_a_stopped_job_is_garbage_only_after_its_node_reported_the_exit_or_was_r
     assert collect(world, before_ms=world.now_ms, keep=0) == ()
     world.ends("default/web.0")
     assert collect(world, before_ms=world.now_ms, keep=0) == ()
-    world.register(world.shown("default/web.1")["node"], boot="b2")
+    world.register(world.formatted("default/web.1")["node"], boot="b2")
     assert collect(world, before_ms=world.now_ms + 1, keep=0) == ("default/web",)
     assert world.free("a1") == world.free("a2") == (4000, 4 << 30, 1000)
 
@@ -151,7 +151,7 @@ def test_every_replica_collects_the_same_also_one_that_was_restarted() -> None:
     world = World("a1")
     for name in ("j3", "j1", "j2"):
         finished(world, name)
-    again = State()
+    again = FSM()
     again.restore(world.state.index, 1, world.state.freeze().chunks())
     data = commands.encode(commands.Collect(0, 3, 100, world.now_ms))
     index = world.state.index + 1

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from scheduler.state.columns import PAGE_ROWS, Column, Table, fill
-from scheduler.state.waiting import Waiting
+from scheduler.state.waiting import PendingAllocations
 
 
 def test_a_column_grows_by_pages_and_reads_zero_where_nothing_was_written() -> None:
@@ -73,7 +73,7 @@ def test_a_freed_row_is_reused_and_reads_zero() -> None:
 
 
 def test_an_allocation_in_back_off_is_ready_only_from_its_time_on() -> None:
-    waiting = Waiting()
+    waiting = PendingAllocations()
     waiting.add(3, 0)
     waiting.add(1, 500)
     waiting.promote(499)
@@ -85,7 +85,7 @@ def test_an_allocation_in_back_off_is_ready_only_from_its_time_on() -> None:
 
 
 def test_follower_that_never_promotes_keeps_a_bounded_heap() -> None:
-    waiting = Waiting()
+    waiting = PendingAllocations()
     for round_number in range(10_000):
         waiting.add(0, round_number + 1)
         waiting.discard(0)
@@ -95,7 +95,7 @@ def test_follower_that_never_promotes_keeps_a_bounded_heap() -> None:
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(["add", "discard", "promote"]), st.integers(0, 5), st.integers(0, 20))))
 def test_the_queue_agrees_with_a_plain_dictionary(steps: list[tuple[str, int, int]]) -> None:
-    waiting, model, now = Waiting(), {}, 0
+    waiting, model, now = PendingAllocations(), {}, 0
     for what, ordinal, number in steps:
         if what == "add":
             waiting.add(ordinal, number)
@@ -114,7 +114,7 @@ def test_the_queue_agrees_with_a_plain_dictionary(steps: list[tuple[str, int, in
 
 
 def test_iteration_does_not_scan_the_placed_ordinals_of_a_large_job() -> None:
-    waiting = Waiting()
+    waiting = PendingAllocations()
     waiting.add_range(0, 100_000)
     for ordinal in range(90_000):
         waiting.discard(ordinal)

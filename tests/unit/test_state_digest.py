@@ -13,11 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler import commands
-from scheduler.engine.drafts import draft
+from scheduler.engine.drafts import make_plan
 from scheduler.evaluations import pending
 from scheduler.explain import explain
 from scheduler.model import NodeState
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.paged import Objects
 from tests.support.scheduler_world import BAD, OOM, World, job
 
@@ -35,8 +35,8 @@ def busy() -> World:
     return world
 
 
-def replayed(world: World) -> State:
-    state = State()
+def replayed(world: World) -> FSM:
+    state = FSM()
     for index, data in enumerate(world.log, start=1):
         state.apply(index, 1, data)
     return state
@@ -57,7 +57,7 @@ def test_reading_does_not_change_the_digest() -> None:
     pending(world.state, 10**15)
     explain(world.state, "default/web", 10**15)
     world.state.job("default/web")
-    world.state.world(["a1"]).used[0][:] = 7
+    world.state.cluster_view(["a1"]).used[0][:] = 7
     assert world.state.digest() == before
     assert world.free("a1") == replayed_free(world)
 
@@ -78,68 +78,68 @@ def test_digest_changes_with_every_entry() -> None:
     assert len(set(seen)) == 3
 
 
-def _column(name: str) -> Callable[[State], None]:
-    def tamper(state: State) -> None:
-        columns = state.books.attempts.table.columns
+def _column(name: str) -> Callable[[FSM], None]:
+    def tamper(state: FSM) -> None:
+        columns = state.store.attempts.table.columns
         columns[name][0] = columns[name][0] + 1
 
     return tamper
 
 
-def _node_column(name: str) -> Callable[[State], None]:
-    def tamper(state: State) -> None:
-        columns = state.books.nodes.table.columns
+def _node_column(name: str) -> Callable[[FSM], None]:
+    def tamper(state: FSM) -> None:
+        columns = state.store.nodes.table.columns
         columns[name][1] = columns[name][1] + 1
 
     return tamper
 
 
-def _registration(state: State) -> None:
-    entries = state.books.nodes.entries
+def _registration(state: FSM) -> None:
+    entries = state.store.nodes.entries
     entries[0] = replace(entries[0], state=NodeState.CORDONED)
 
 
-def _job_row(**changes: object) -> Callable[[State], None]:
-    def tamper(state: State) -> None:
-        jobs = state.books.jobs
+def _job_row(**changes: object) -> Callable[[FSM], None]:
+    def tamper(state: FSM) -> None:
+        jobs = state.store.jobs
         number = jobs.by_id["default/web"].number
         jobs.rows[number] = replace(jobs.rows[number], **changes)
 
     return tamper
 
 
-def _spec(state: State) -> None:
-    record = state.books.jobs.by_id["default/web"]
+def _spec(state: FSM) -> None:
+    record = state.store.jobs.by_id["default/web"]
     record.spec = replace(record.spec, backoff_limit=77)
-    state.books.jobs.save(record)
+    state.store.jobs.save(record)
 
 
-def _without_values(objects: Callable[[State], Objects[Any]]) -> Callable[[State], None]:
-    def tamper(state: State) -> None:
+def _without_values(objects: Callable[[FSM], Objects[Any]]) -> Callable[[FSM], None]:
+    def tamper(state: FSM) -> None:
         for number, _ in list(objects(state).items()):
             objects(state).discard(number)
 
     return tamper
 
 
-def _number(state: State) -> None:
-    jobs = state.books.jobs
+def _number(state: FSM) -> None:
+    jobs = state.store.jobs
     row = jobs.rows[1]
     jobs.rows.discard(1)
     jobs.rows[77] = row
 
 
-def _free_list(state: State) -> None:
-    state.books.attempts.table._free.append(1)
+def _free_list(state: FSM) -> None:
+    state.store.attempts.table._free.append(1)
 
 
-def _next_number(state: State) -> None:
-    state.books.jobs.next_number += 1
+def _next_number(state: FSM) -> None:
+    state.store.jobs.next_number += 1
 
 
 TAMPERINGS = {
-    **{f"attempt {name}": _column(name) for name in State().books.attempts.table.columns},
-    **{f"node {name}": _node_column(name) for name in State().books.nodes.table.columns},
+    **{f"attempt {name}": _column(name) for name in FSM().store.attempts.table.columns},
+    **{f"node {name}": _node_column(name) for name in FSM().store.nodes.table.columns},
     "job version": _job_row(version=9),
     "job shape version": _job_row(revision_start=9),
     "job submitted": _job_row(submitted_index=9),
@@ -150,11 +150,11 @@ TAMPERINGS = {
     "free rows": _free_list,
     "registration": _registration,
     "spec": _spec,
-    "stop records": lambda state: state.books.nodes.stops.clear(0),
-    "exits": _without_values(lambda state: state.books.attempts.exits),
-    "cgroups": _without_values(lambda state: state.books.attempts.cgroups),
-    "ports": _without_values(lambda state: state.books.attempts.ports),
-    "finished": lambda state: state.books.jobs.finished.update({1: 7}),
+    "stop records": lambda state: state.store.nodes.stops.clear(0),
+    "exits": _without_values(lambda state: state.store.attempts.exits),
+    "cgroups": _without_values(lambda state: state.store.attempts.cgroups),
+    "ports": _without_values(lambda state: state.store.attempts.ports),
+    "finished": lambda state: state.store.jobs.finished.update({1: 7}),
 }
 
 
@@ -206,4 +206,4 @@ def test_digest_and_next_plan_do_not_depend_on_the_process(hash_seed: str) -> No
         cwd=Path(__file__).parents[2],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
     )
-    assert ran.stdout.strip() == f"{world.state.digest()} {draft(world.state, 10**12)}"
+    assert ran.stdout.strip() == f"{world.state.digest()} {make_plan(world.state, 10**12)}"

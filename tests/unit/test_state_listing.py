@@ -6,15 +6,15 @@ import asyncio
 
 import msgspec
 
-from scheduler.fingerprint import Fingerprint
-from scheduler.state.listing import PART
+from scheduler.fingerprint import StateDigester
+from scheduler.state.listing import LISTING_BATCH
 from tests.support.scheduler_world import BAD, World, job
 
 
 def test_frozen_listing_does_not_see_later_changes() -> None:
     world = World("a1", "a2", cpu=10**6, memory=1 << 44, pids=10**6)
-    world.submit(job(replicas=2 * PART + 3))
-    world.schedule(limit=2 * PART)
+    world.submit(job(replicas=2 * LISTING_BATCH + 3))
+    world.schedule(limit=2 * LISTING_BATCH)
     world.runs("default/web.0")
     world.ends("default/web.1", BAD)
     world.now_ms += 60_000
@@ -22,12 +22,12 @@ def test_frozen_listing_does_not_see_later_changes() -> None:
     before = world.state.job("default/web")
     assert before is not None
     held = world.state.listing("default/web")
-    held.hold()
+    held.freeze()
     world.ends("default/web.0", BAD)
     world.submit(job(replicas=1))
     world.register("a1", boot="b2")
     assert msgspec.json.decode(held.json()) == before["allocations"]
-    assert len(held) == 2 * PART + 3
+    assert len(held) == 2 * LISTING_BATCH + 3
     after = world.state.job("default/web")
     assert after is not None
     assert after["allocations"] != before["allocations"]
@@ -41,7 +41,7 @@ def test_an_empty_job_is_an_empty_list() -> None:
 
 async def test_digest_matches_the_state_and_is_computed_once_per_index() -> None:
     world = World("a1")
-    fingerprint = Fingerprint(world.state)
+    fingerprint = StateDigester(world.state)
     world.submit(job(replicas=5))
     digest = world.state.digest()
     freezes = 0
@@ -53,9 +53,9 @@ async def test_digest_matches_the_state_and_is_computed_once_per_index() -> None
         return freeze()
 
     world.state.freeze = counted  # type: ignore[assignment]
-    found = await asyncio.gather(*(fingerprint.now() for _ in range(10)))
+    found = await asyncio.gather(*(fingerprint.digest() for _ in range(10)))
     assert (set(found), freezes) == ({(world.state.index, digest)}, 1)
-    asked = asyncio.ensure_future(fingerprint.now())
+    asked = asyncio.ensure_future(fingerprint.digest())
     world.schedule()
-    assert (await fingerprint.now())[1] == world.state.digest()
+    assert (await fingerprint.digest())[1] == world.state.digest()
     await asked

@@ -7,10 +7,19 @@ from typing import Any
 import pytest
 
 from scheduler import commands
-from scheduler.engine.drafts import Drafter, draft
+from scheduler.engine.drafts import Planner, make_plan
 from scheduler.explain import explain, why_not_placed
-from scheduler.model import OUT_OF_SERVICE, Exit, Gpus, LabelSelector, Rules, SpreadConstraint, Taint, TaintEffect
-from scheduler.state import State
+from scheduler.model import (
+    OUT_OF_SERVICE,
+    Exit,
+    Gpus,
+    LabelSelector,
+    PlacementRules,
+    SpreadConstraint,
+    Taint,
+    TaintEffect,
+)
+from scheduler.state import FSM
 from tests.support.scheduler_world import BAD, OK, World, job
 
 WEB = "default/web.0"
@@ -31,7 +40,7 @@ def strict(**spec: Any) -> World:
 
 
 def node_of(made: World) -> str:
-    return str(made.shown(WEB)["node"])
+    return str(made.formatted(WEB)["node"])
 
 
 def other(node: str) -> str:
@@ -125,15 +134,15 @@ def test_a_plan_made_while_the_node_was_lost_is_refused_once_it_is_back() -> Non
 
 def test_a_returned_nodes_running_attempt_is_adopted() -> None:
     made = world()
-    node, epoch = node_of(made), made.shown(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
     made.lose(node)
     made.register(node)
-    assert made.state.unsure_on(node) == ((WEB, epoch),)
+    assert made.state.unknown_attempts_on(node) == ((WEB, epoch),)
     assert [item.allocation for item in made.state.desired_for(node)[0]] == [WEB]
     made.report(WEB, "running", sequence=1)  # the same sequence as before the loss
     assert made.state_of(WEB) == "running"
-    assert made.state.unsure_on(node) == ()
-    assert made.shown(WEB)["epoch"] == epoch
+    assert made.state.unknown_attempts_on(node) == ()
+    assert made.formatted(WEB)["epoch"] == epoch
 
 
 def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
@@ -149,7 +158,7 @@ def test_fenced_attempt_of_a_returned_node_is_placed_again() -> None:
 
 def test_a_replaced_attempt_is_stopped_on_its_nodes_return_and_frees_it_only_then() -> None:
     made = strict()
-    node, epoch = node_of(made), made.shown(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
     made.lose(node)
     made.schedule()
     made.register(node)
@@ -184,7 +193,7 @@ def test_a_loss_decided_before_a_new_registration_is_refused() -> None:
 
 def test_stopping_a_job_reaches_its_unknown_attempts_when_their_node_returns() -> None:
     made = world()
-    node, epoch = node_of(made), made.shown(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
     made.lose(node)
     made.stop()
     assert made.state.job_state("default/web") == "stopping"
@@ -217,7 +226,7 @@ def test_fewer_replicas_forget_an_unknown_attempt_only_after_it_ended() -> None:
     made = strict(replicas=2)
     surplus = "default/web.1"
     made.runs(surplus)
-    node, epoch = str(made.shown(surplus)["node"]), made.shown(surplus)["epoch"]
+    node, epoch = str(made.formatted(surplus)["node"]), made.formatted(surplus)["epoch"]
     made.lose(node)
     made.submit(job(on_disconnect="stop", replicas=1))
     assert [placed[0] for placed in made.schedule().placed] == ([WEB] if node_of(made) == node else [])
@@ -268,7 +277,7 @@ def test_a_new_sandboxer_gets_no_work_until_the_former_ones_lease_has_run_out() 
     made = world("a1", on_disconnect="stop")
     made.register("a1", incarnation="i2")
     made.submit(job("more"))
-    assert draft(made.state, made.now_ms).placements == ()
+    assert make_plan(made.state, made.now_ms).placements == ()
     [refusal] = made.plan(made.at("default/more.0", "a1")).refused
     assert refusal.code == "node-not-settled"
     entry = made.state.registration("a1")
@@ -309,7 +318,7 @@ def test_a_loss_survives_a_snapshot(spec: dict[str, str]) -> None:
     made.lose(node_of(made))
     made.schedule()
     frozen = made.state.freeze()
-    copy = State()
+    copy = FSM()
     copy.restore(frozen.index, frozen.term, list(frozen.chunks()))
     assert copy.digest() == made.state.digest()
     for node in ("a1", "a2"):
@@ -362,7 +371,7 @@ def test_removed_node_disappears_and_its_allocations_are_placed_elsewhere() -> N
     assert said is not None
     assert said["counts"]["nodes"] == 1
     assert [each["node"] for each in said["nodes"]] == [other(node)]
-    again = State()
+    again = FSM()
     again.restore(made.state.index, 1, made.state.freeze().chunks())
     assert [shown["id"] for shown in again.nodes()] == [other(node)]
     assert remove(made, node).code == "no-such-node"
@@ -382,7 +391,7 @@ def test_removed_nodes_section_is_written_only_when_used() -> None:
 
 def test_removed_node_returns_as_a_new_node_and_stops_its_old_workloads() -> None:
     made = world()
-    node, epoch = node_of(made), made.shown(WEB)["epoch"]
+    node, epoch = node_of(made), made.formatted(WEB)["epoch"]
     made.lose(node)
     remove(made, node)
     made.schedule()
@@ -400,7 +409,7 @@ def test_removed_node_does_not_block_topology_spread() -> None:
     even = SpreadConstraint("skerry/node", label_selector=LabelSelector({"app": "web"}))
     made = World("a1", "a2", "a3")
     made.lose("a3")
-    made.submit(job(replicas=4, rules=Rules((("app", "web"),), spread=(even,))))
+    made.submit(job(replicas=4, rules=PlacementRules((("app", "web"),), spread=(even,))))
     assert len(made.schedule().placed) == 2
     assert made.schedule().placed == ()
     remove(made, "a3")
@@ -413,14 +422,14 @@ def test_in_flight_placement_to_a_removed_node_blocks_nothing(gpu: int) -> None:
     made = World("a2")
     made.register("a1", gpus=Gpus(1, "x"))
     made.submit(job(node_selector=(("skerry/node", "a1"),), gpu_thousandths=gpu))
-    drafter = Drafter(made.state)
-    flying = {(each.allocation, each.attempt): each for each in drafter.draft(made.now_ms).placements}
+    planner = Planner(made.state)
+    flying = {(each.allocation, each.attempt): each for each in planner.plan(made.now_ms).placements}
     assert [each.node for each in flying.values()] == ["a1"]
     made.lose("a1")
     remove(made, "a1")
     made.submit(job("more"))
-    for fresh in (drafter, Drafter(made.state)):
-        [placement] = fresh.draft(made.now_ms, in_flight=flying).placements
+    for fresh in (planner, Planner(made.state)):
+        [placement] = fresh.plan(made.now_ms, in_flight=flying).placements
         assert (placement.allocation, placement.node) == ("default/more.0", "a2")
 
 
@@ -433,4 +442,4 @@ def test_removed_nodes_do_not_count_towards_cluster_size() -> None:
         remove(made, "a3")
     made.submit(job("small", replicas=2, cpu_millicores=400))
     made.submit(job("large", cpu_millicores=900))
-    assert len(draft(made.state, made.now_ms).placements) == 3
+    assert len(make_plan(made.state, made.now_ms).placements) == 3

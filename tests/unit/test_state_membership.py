@@ -47,7 +47,7 @@ def test_a_reboot_ends_everything_that_was_on_the_node() -> None:
     assert world.state.job("default/gone")["state"] == "stopped"  # type: ignore[index]
     assert world.state.desired_for("a1") == ((), ())
     assert [fields["do"] for _, fields in done.changes] == ["release", "release", "release", "register"]
-    assert world.shown("default/web.0")["exit"]["detail"] == "the node was rebooted"
+    assert world.formatted("default/web.0")["exit"]["detail"] == "the node was rebooted"
     assert next_due_ms(world.state) == world.now_ms + 1000
 
 

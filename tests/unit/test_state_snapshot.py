@@ -12,7 +12,7 @@ import pytest
 from scheduler import commands
 from scheduler.errors import SnapshotTooNew
 from scheduler.model import Gpus, Taint, TaintEffect
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.paged import OBJECTS_SHIFT, Objects, unpacked
 from scheduler.state.snapshot import FrozenState
 from tests.support import state_views
@@ -52,8 +52,8 @@ def cut(data: bytes, size: int) -> Iterator[bytes]:
         yield data[start : start + size]
 
 
-def read_back(state: State, data: bytes, size: int = 1 << 16) -> State:
-    again = State()
+def read_back(state: FSM, data: bytes, size: int = 1 << 16) -> FSM:
+    again = FSM()
     again.restore(state.index, state.term, cut(data, size))
     return again
 
@@ -68,7 +68,7 @@ def test_restored_state_is_equal_however_the_stream_is_chunked(size: int) -> Non
 
 
 def test_an_empty_state_can_be_read_back() -> None:
-    state = State()
+    state = FSM()
     state.advance(1, 1)
     assert whole(read_back(state, b"".join(state.freeze().chunks()))) == whole(state)
 
@@ -101,7 +101,7 @@ def test_rows_freed_by_a_reboot_are_used_again_in_one_order_everywhere() -> None
     world.apply(commands.Collect(0, 0, 9, world.now_ms))
     world.submit(job("z"))
     world.schedule()
-    assert list(world.state.books.nodes.rows[0]) == [1, 0]
+    assert list(world.state.store.nodes.rows[0]) == [1, 0]
     again = World()
     again.state = read_back(world.state, b"".join(world.state.freeze().chunks()))
     again._request = world._request
@@ -131,7 +131,7 @@ def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> Non
     for _ in range(12):
         world.schedule(limit=256)
     frozen, digest = world.state.freeze(), world.state.digest()
-    index, placed = world.state.index, sum(len(rows) for rows in world.state.books.nodes.rows)
+    index, placed = world.state.index, sum(len(rows) for rows in world.state.store.nodes.rows)
     assert placed > 11 * 256
     written: list[bytes] = []
     thread = threading.Thread(target=lambda: written.extend(frozen.chunks()))
@@ -141,11 +141,11 @@ def test_snapshot_can_be_written_in_a_thread_while_commands_are_applied() -> Non
         if world.state.index > index + 4_000:
             break
     thread.join(30)
-    again = State()
+    again = FSM()
     again.restore(index, 1, written)
     assert again.digest() == digest
     assert again.job("default/web") is not None
-    assert sum(len(rows) for rows in again.books.nodes.rows) == placed
+    assert sum(len(rows) for rows in again.store.nodes.rows) == placed
 
 
 def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
@@ -157,12 +157,12 @@ def test_damage_anywhere_is_noticed_and_changes_nothing() -> None:
     for position in range(0, len(data), 41):
         damaged = bytearray(data)
         damaged[position] ^= 0x41
-        again = State()
+        again = FSM()
         try:
             again.restore(world.state.index, world.state.term, [bytes(damaged)])
         except (ValueError, SnapshotTooNew):
             refused += 1
-            assert (again.index, list(again.books.jobs)) == (0, [])
+            assert (again.index, list(again.store.jobs)) == (0, [])
         else:  # compressed zeros can be said in another way
             assert whole(again) == whole(world.state)
     assert refused > len(data) // 41 * 0.6
@@ -179,7 +179,7 @@ def test_the_state_of_another_index_or_term_is_refused() -> None:
     data = b"".join(world.state.freeze().chunks())
     for index, term in ((world.state.index + 1, world.state.term), (world.state.index, world.state.term + 1)):
         with pytest.raises(ValueError, match="this is the state at"):
-            State().restore(index, term, [data])
+            FSM().restore(index, term, [data])
 
 
 def test_snapshot_from_a_newer_version_is_rejected() -> None:
@@ -188,10 +188,10 @@ def test_snapshot_from_a_newer_version_is_rejected() -> None:
     newer = data.replace(b"\x94\x05", b"\x94\x06", 1)
     assert newer != data
     with pytest.raises(SnapshotTooNew, match="format 6"):
-        State().restore(world.state.index, world.state.term, [newer])
+        FSM().restore(world.state.index, world.state.term, [newer])
     unknown = data.replace(b"nodes/stops", b"nodes/stopz", 1)
     with pytest.raises(SnapshotTooNew, match="nodes/stopz"):
-        State().restore(world.state.index, world.state.term, [unknown])
+        FSM().restore(world.state.index, world.state.term, [unknown])
 
 
 def test_snapshot_from_an_older_version_equals_a_replay_of_its_commands() -> None:
@@ -199,7 +199,7 @@ def test_snapshot_from_an_older_version_equals_a_replay_of_its_commands() -> Non
     written = lzma.decompress((Path(state_views.__file__).parent / "state-4.xz").read_bytes())
     today = small_history().state
     again = read_back(today, written)
-    again.books.failures = today.books.failures  # format 4 has no failure records
+    again.store.failures = today.store.failures  # format 4 has no failure records
     assert again.digest() == today.digest()
     assert whole(again) == whole(today)
 
@@ -209,9 +209,9 @@ def test_missing_section_reads_as_zeros() -> None:
     world.submit(job(replicas=2))
     world.schedule()
     state = world.state
-    older = FrozenState(state.index, state.term, state.books)
+    older = FrozenState(state.index, state.term, state.store)
     older._sections = tuple(item for item in older._sections if item[0] not in ("attempts/streak", "nodes/stops"))
-    again = State()
+    again = FSM()
     again.restore(state.index, state.term, older.chunks())
     assert whole(again) == whole(state)
 

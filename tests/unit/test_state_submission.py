@@ -81,7 +81,7 @@ def test_only_the_newest_request_ids_of_a_job_are_kept() -> None:
     world.submit(job(), request="old")
     for number in range(REQUESTS_KEPT):
         world.submit(job(replicas=number % 5), request=f"n{number}")
-    record = world.state.books.jobs.by_id["default/web"]
+    record = world.state.store.jobs.by_id["default/web"]
     assert len(record.requests) == REQUESTS_KEPT
     assert "old" not in record.requests
     assert world.submit(job(), request="n2").code == "request-id-reused"
@@ -162,7 +162,7 @@ def test_new_revision_stops_old_attempts_and_replaces_each_after_its_exit() -> N
     world.ends("default/web.1")
     assert waiting(world) == ["default/web.1"]
     world.schedule()
-    assert world.shown("default/web.1")["attempt"] == 2
+    assert world.formatted("default/web.1")["attempt"] == 2
     assignments, stops = world.state.desired_for("a1")
     assert [(item.allocation, item.workload.command) for item in assignments] == [("default/web.1", ("/bin/other",))]
     assert [stop.allocation for stop in stops] == ["default/web.0"]
@@ -251,7 +251,7 @@ def test_command_for_a_deleted_object_stops_no_replica() -> None:
         commands.StopJob("default", "gone", "r", 1),
         commands.QuarantineJob("default/gone", 1, "error", 1),
         commands.PromoteJob("default", "gone", 1, 1),
-        commands.RollOut((commands.Rollout("default/gone", 1),), 1),
+        commands.RollOut((commands.RolloutTarget("default/gone", 1),), 1),
         commands.StartRuns((commands.Run("default/gone", 1, 1),), 1),
         commands.Plan((commands.Placement(gone, 1, 1, "a9", 1, ((gone, 1),), (("a8", 1),)),), "n1", "", 1),
         commands.ReportStatus("a9", "i1", (end,), 1),

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.messages import COMMAND, Entry, HardState
-from raft.store.frames import HEADER_BYTES, decode_body, decode_header, encode_body, encode_frame, frame_size
+from raft.store.frames import FRAME_HEADER_BYTES, decode_body, decode_header, encode_body, encode_frame, frame_size
 
 STATE = HardState(3, "n2")
 
@@ -81,4 +81,4 @@ def test_undecodable_body_is_rejected() -> None:
 
 
 def test_the_size_counts_header_and_padding() -> None:
-    assert [frame_size(length) for length in (0, 1, 8, 9)] == [HEADER_BYTES + grown for grown in (0, 8, 8, 16)]
+    assert [frame_size(length) for length in (0, 1, 8, 9)] == [FRAME_HEADER_BYTES + grown for grown in (0, 8, 8, 16)]

@@ -11,8 +11,8 @@ from random import Random
 import msgspec
 import pytest
 
-from chaos.disk import ForgettingDisk
-from cluster.dice import SeededDice
+from chaos.disk import FaultyDisk
+from cluster.dice import SeededRng
 from raft.disk import RealDisk
 from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign, StoreLocked, StoreTooNew
 from raft.messages import COMMAND, Entry, HardState
@@ -22,53 +22,53 @@ from raft.store.log_store import LogStore
 
 
 def opened(disk: Disk, *, node: str = "n1", cluster: str = "blue", seed: int = 1) -> LogStore:
-    return LogStore.open(disk, node_id=node, cluster_name=cluster, dice=SeededDice(seed), segment_bytes=8192)
+    return LogStore.open(disk, node_id=node, cluster_name=cluster, rng=SeededRng(seed), segment_bytes=8192)
 
 
-def closed_store(disk: ForgettingDisk) -> ForgettingDisk:
+def closed_store(disk: FaultyDisk) -> FaultyDisk:
     store = opened(disk)
     store.append(HardState(1, "n1"), [Entry(1, 1, COMMAND, b"promise")])
     store.close()
     return disk.reopen()
 
 
-def rewrite_identity(disk: ForgettingDisk, **changes: object) -> None:
+def rewrite_identity(disk: FaultyDisk, **changes: object) -> None:
     identity = read_identity(disk)
     assert identity is not None
     changed = msgspec.structs.replace(identity, **changes)
-    write_identity(disk, msgspec.structs.replace(changed, crc32c=changed.seal()))
+    write_identity(disk, msgspec.structs.replace(changed, crc32c=changed.compute_checksum()))
 
 
 def test_a_store_keeps_its_random_id() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     first = opened(disk)
     first.close()
     again = opened(disk.reopen(), seed=99)
     assert again.store_id == first.store_id
     assert len(first.store_id) == 32
-    assert opened(ForgettingDisk(Random(1)), seed=2).store_id != first.store_id
+    assert opened(FaultyDisk(Random(1)), seed=2).store_id != first.store_id
 
 
 def test_a_directory_of_another_node_is_refused() -> None:
     with pytest.raises(StoreForeign, match="'n1', not to 'n2'") as caught:
-        opened(closed_store(ForgettingDisk(Random(1))), node="n2")
+        opened(closed_store(FaultyDisk(Random(1))), node="n2")
     assert caught.value.hint
 
 
 def test_a_directory_of_another_cluster_is_refused() -> None:
     with pytest.raises(StoreForeign, match="'blue', not to 'red'") as caught:
-        opened(closed_store(ForgettingDisk(Random(1))), cluster="red")
+        opened(closed_store(FaultyDisk(Random(1))), cluster="red")
     assert caught.value.hint
 
 
 def test_a_copied_directory_is_refused() -> None:
     with pytest.raises(StoreCloned, match="is a copy") as caught:
-        opened(closed_store(ForgettingDisk(Random(1))).copy())
+        opened(closed_store(FaultyDisk(Random(1))).copy())
     assert caught.value.hint
 
 
 def test_a_directory_of_a_newer_version_is_refused() -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     rewrite_identity(disk, format=2)
     with pytest.raises(StoreTooNew, match="format 2") as caught:
         opened(disk)
@@ -76,7 +76,7 @@ def test_a_directory_of_a_newer_version_is_refused() -> None:
 
 
 def test_newer_version_is_detected_even_with_unknown_fields() -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     disk.open(IDENTITY_NAME).write_at(0, b'{"format": 7, "realm": "x"}'.ljust(400))
     with pytest.raises(StoreTooNew, match="format 7"):
         opened(disk)
@@ -84,28 +84,28 @@ def test_newer_version_is_detected_even_with_unknown_fields() -> None:
 
 @pytest.mark.parametrize("offset", [0, 20, 60, 100])
 def test_a_damaged_identity_is_refused(offset: int) -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     disk.rot(IDENTITY_NAME, offset, 0x04)
     with pytest.raises((StoreCorrupt, StoreForeign)):
         opened(disk)
 
 
 def test_a_refused_directory_is_not_left_locked() -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     with pytest.raises(StoreForeign):
         opened(disk, node="n2")
     assert opened(disk).last_index == 1
 
 
 def test_a_log_without_identity_is_not_taken_for_a_new_store() -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     disk.remove(IDENTITY_NAME)
     with pytest.raises(StoreCorrupt, match="no identity"):
         opened(disk)
 
 
 def test_an_identity_without_a_log_is_not_taken_for_a_new_store() -> None:
-    disk = closed_store(ForgettingDisk(Random(1)))
+    disk = closed_store(FaultyDisk(Random(1)))
     for name in disk.names():
         if name != IDENTITY_NAME:
             disk.remove(name)
@@ -115,7 +115,7 @@ def test_an_identity_without_a_log_is_not_taken_for_a_new_store() -> None:
 
 def test_store_creation_survives_a_crash_at_any_point() -> None:
     for point in range(1, 40):
-        disk = ForgettingDisk(Random(point), torn=bool(point % 2))
+        disk = FaultyDisk(Random(point), torn=bool(point % 2))
         disk.crash_at(point)
         try:
             opened(disk).close()

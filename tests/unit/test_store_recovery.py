@@ -9,20 +9,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.disk import ForgettingDisk
-from cluster.dice import SeededDice
+from chaos.disk import FaultyDisk
+from cluster.dice import SeededRng
 from raft.errors import DiskFull, StoreCorrupt, StoreError
 from raft.messages import COMMAND, Entry, HardState
 from raft.store.frames import decode_header
 from raft.store.log_store import LogStore
-from raft.store.segments import HEADER_BYTES, segment_name
+from raft.store.segments import SEGMENT_HEADER_BYTES, segment_name
 
 SEGMENT_BYTES = 8192
 
 
-def opened(disk: ForgettingDisk) -> LogStore:
+def opened(disk: FaultyDisk) -> LogStore:
     return LogStore.open(
-        disk, node_id="n1", cluster_name="blue", dice=SeededDice(disk.operations), segment_bytes=SEGMENT_BYTES
+        disk, node_id="n1", cluster_name="blue", rng=SeededRng(disk.operations), segment_bytes=SEGMENT_BYTES
     )
 
 
@@ -34,17 +34,17 @@ def content(store: LogStore) -> tuple[HardState, list[Entry]]:
     return store.recovered.hard_state, list(store.recovered.entries)
 
 
-def frames(disk: ForgettingDisk, number: int = 1) -> list[tuple[int, int]]:
+def frames(disk: FaultyDisk, number: int = 1) -> list[tuple[int, int]]:
     """(offset, end) of the frames of a segment."""
     raw = disk.open(segment_name(number)).read_at(0, SEGMENT_BYTES)
-    found, offset = [], HEADER_BYTES
+    found, offset = [], SEGMENT_HEADER_BYTES
     while (header := decode_header(raw, offset)) is not None:
         found.append((offset, offset + header.size))
         offset += header.size
     return found
 
 
-def filled(disk: ForgettingDisk, count: int = 6, *, size: int = 100) -> LogStore:
+def filled(disk: FaultyDisk, count: int = 6, *, size: int = 100) -> LogStore:
     """`count` frames of one entry each."""
     store = opened(disk)
     for entry in entries(1, count, size=size):
@@ -76,7 +76,7 @@ operation = st.tuples(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(operation, max_size=40), st.integers(0, 1 << 30), st.booleans())
 def test_every_restart_finds_what_was_appended(operations: list[tuple[str, int, int]], seed: int, torn: bool) -> None:
-    disk = ForgettingDisk(Random(seed), torn=torn)
+    disk = FaultyDisk(Random(seed), torn=torn)
     store, model = opened(disk), Model()
     for kind, count, size in operations:
         if kind in ("crash", "kill", "close"):
@@ -101,14 +101,14 @@ def test_every_restart_finds_what_was_appended(operations: list[tuple[str, int, 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, SEGMENT_BYTES - 1), st.integers(0, 7))
 def test_a_flipped_bit_never_changes_what_is_read(offset: int, bit: int) -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     places = frames(disk)
     store.close()
     disk = disk.reopen()
     disk.rot(segment_name(1), offset, 1 << bit)
     in_last = places[-1][0] <= offset < places[-1][1]
-    in_earlier = HEADER_BYTES <= offset < places[-1][0]
+    in_earlier = SEGMENT_HEADER_BYTES <= offset < places[-1][0]
     try:
         found = opened(disk)
     except StoreCorrupt:
@@ -121,7 +121,7 @@ def test_a_flipped_bit_never_changes_what_is_read(offset: int, bit: int) -> None
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 5), st.integers(0, 5), st.integers(0, 100))
 def test_a_zeroed_range_before_the_last_frame_retires_the_store(first: int, last: int, inside: int) -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     places = frames(disk)
     store.close()
@@ -138,9 +138,9 @@ def test_a_zeroed_range_before_the_last_frame_retires_the_store(first: int, last
         )
 
 
-@pytest.mark.parametrize("length", [0, 100, HEADER_BYTES, 1000, SEGMENT_BYTES - 1])
+@pytest.mark.parametrize("length", [0, 100, SEGMENT_HEADER_BYTES, 1000, SEGMENT_BYTES - 1])
 def test_truncated_segment_file_retires_the_store(length: int) -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk).close()
     disk = disk.reopen()
     name = segment_name(1)
@@ -152,7 +152,7 @@ def test_truncated_segment_file_retires_the_store(length: int) -> None:
 
 
 def test_a_missing_segment_retires_the_store() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk, 150).close()
     disk = disk.reopen()
     assert segment_name(3) in disk.names(), "the test needs several segments"
@@ -162,7 +162,7 @@ def test_a_missing_segment_retires_the_store() -> None:
 
 
 def test_a_swapped_segment_retires_the_store() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk, 150).close()
     disk = disk.reopen()
     first = disk.open(segment_name(1)).read_at(0, SEGMENT_BYTES)
@@ -172,7 +172,7 @@ def test_a_swapped_segment_retires_the_store() -> None:
 
 
 def test_damage_at_the_end_of_a_full_segment_is_not_a_torn_tail() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk, 150).close()
     disk = disk.reopen()
     disk.rot(segment_name(1), frames(disk, 1)[-1][0] + 80)
@@ -182,7 +182,7 @@ def test_damage_at_the_end_of_a_full_segment_is_not_a_torn_tail() -> None:
 
 
 def test_a_vote_missing_at_the_end_of_a_full_segment_is_noticed() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = opened(disk)
     for term in range(1, 120):
         store.append(HardState(term, "n2"), [])
@@ -195,7 +195,7 @@ def test_a_vote_missing_at_the_end_of_a_full_segment_is_noticed() -> None:
 
 
 def test_two_damaged_frames_at_the_end_are_not_a_torn_tail() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk).close()
     disk = disk.reopen()
     for offset, _ in frames(disk)[-2:]:
@@ -205,7 +205,7 @@ def test_two_damaged_frames_at_the_end_are_not_a_torn_tail() -> None:
 
 
 def test_torn_frame_is_erased_and_its_space_reused() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     place = frames(disk)[-1][1]
     store.close()
@@ -222,7 +222,7 @@ def test_torn_frame_is_erased_and_its_space_reused() -> None:
 
 
 def test_erased_torn_frame_never_reappears() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     (start, end), name = frames(disk)[-1], segment_name(1)
     torn = disk.open(name).read_at(start, end - start)
@@ -237,7 +237,7 @@ def test_erased_torn_frame_never_reappears() -> None:
 
 
 def test_the_last_frame_is_made_durable_before_it_is_relied_upon() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     disk.fail("sync")
     with pytest.raises(StoreError, match="could not be written"):
@@ -251,7 +251,7 @@ def test_the_last_frame_is_made_durable_before_it_is_relied_upon() -> None:
 
 @pytest.mark.parametrize("operation", ["write", "sync"])
 def test_a_failed_write_is_never_tried_again(operation: str) -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     disk.fail(operation)  # type: ignore[arg-type]
     with pytest.raises(StoreError, match="could not be written") as caught:
@@ -262,7 +262,7 @@ def test_a_failed_write_is_never_tried_again(operation: str) -> None:
 
 
 def test_fake_sync_loses_acknowledged_data() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     opened(disk).close()
     disk = disk.reopen()
     disk.lying = True
@@ -276,7 +276,7 @@ def test_fake_sync_loses_acknowledged_data() -> None:
 
 def test_recovery_may_be_interrupted_anywhere() -> None:
     for point in range(1, 60):
-        disk = ForgettingDisk(Random(point), torn=True)
+        disk = FaultyDisk(Random(point), torn=True)
         store = filled(disk)
         place = frames(disk)[-1][1]
         store.close()
@@ -294,7 +294,7 @@ def test_recovery_may_be_interrupted_anywhere() -> None:
 
 
 def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_own() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = filled(disk)
     store.prepare_spare()
     store.append(None, entries(7, 3, size=SEGMENT_BYTES))
@@ -304,7 +304,7 @@ def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_own() -> None:
 
 
 def test_a_batch_larger_than_a_frame_becomes_several() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     store = opened(disk)
     many = entries(1, 5, size=3 << 20)
     store.append(HardState(1, None), many)
@@ -314,7 +314,7 @@ def test_a_batch_larger_than_a_frame_becomes_several() -> None:
 
 
 def test_a_full_disk_still_takes_terms_and_votes() -> None:
-    disk = ForgettingDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
+    disk = FaultyDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
     store = opened(disk)
     store.prepare_spare()
     assert store.full
@@ -329,7 +329,7 @@ def test_a_full_disk_still_takes_terms_and_votes() -> None:
 
 
 def test_a_full_disk_leaves_no_half_made_segment_and_recovers_when_space_is_freed() -> None:
-    disk = ForgettingDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
+    disk = FaultyDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
     store = opened(disk)
     before = disk.names()
     store.prepare_spare()
@@ -341,8 +341,8 @@ def test_a_full_disk_leaves_no_half_made_segment_and_recovers_when_space_is_free
 
 
 def test_preallocation_stops_when_the_store_closes() -> None:
-    disk = ForgettingDisk(Random(1))
-    store = LogStore.open(disk, node_id="n1", cluster_name="blue", dice=SeededDice(1))
+    disk = FaultyDisk(Random(1))
+    store = LogStore.open(disk, node_id="n1", cluster_name="blue", rng=SeededRng(1))
     before, writes = disk.names(), disk.counts["write"]
     store.append(HardState(1, "n1"), entries(1, 1))
     original, calls = disk.open, []
@@ -359,13 +359,13 @@ def test_preallocation_stops_when_the_store_closes() -> None:
     assert disk.counts["write"] - writes < 5
     store.append(None, entries(2, 1))
     store.close()
-    assert content(LogStore.open(disk.reopen(), node_id="n1", cluster_name="blue", dice=SeededDice(1)))[1] == entries(
+    assert content(LogStore.open(disk.reopen(), node_id="n1", cluster_name="blue", rng=SeededRng(1)))[1] == entries(
         1, 2
     )
 
 
 def test_batch_that_does_not_fit_changes_nothing() -> None:
-    disk = ForgettingDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
+    disk = FaultyDisk(Random(1), capacity_bytes=SEGMENT_BYTES + 1000)
     store = filled(disk)
     with pytest.raises(DiskFull):
         store.append(None, entries(7, 1, size=SEGMENT_BYTES))
@@ -375,7 +375,7 @@ def test_batch_that_does_not_fit_changes_nothing() -> None:
 
 
 def test_an_unreadable_disk_is_a_store_error() -> None:
-    disk = ForgettingDisk(Random(1))
+    disk = FaultyDisk(Random(1))
     filled(disk).close()
     disk = disk.reopen()
     disk.fail("read", errno.EIO, after=1)
@@ -385,7 +385,7 @@ def test_an_unreadable_disk_is_a_store_error() -> None:
 
 
 def test_store_asserts_that_term_and_vote_never_regress() -> None:
-    store = filled(ForgettingDisk(Random(1)))
+    store = filled(FaultyDisk(Random(1)))
     for hard_state, new in [
         (HardState(0, None), []),
         (HardState(1, "n3"), []),

@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from chaos.disk import ForgettingDisk
-from cluster.dice import SeededDice
+from chaos.disk import FaultyDisk
+from cluster.dice import SeededRng
 from raft.errors import StoreCloned, StoreCorrupt, StoreError, StoreForeign
 from raft.messages import COMMAND, Entry, HardState
 from raft.store.identity import IDENTITY_NAME, read_identity
@@ -15,15 +15,15 @@ from raft.store.log_store import LogStore
 from raft.store.segments import segment_name
 
 
-def opened(disk: ForgettingDisk, seed: int = 1, *, node: str = "n1", retire: bool = True) -> LogStore:
+def opened(disk: FaultyDisk, seed: int = 1, *, node: str = "n1", retire: bool = True) -> LogStore:
     return LogStore.open(
-        disk, node_id=node, cluster_name="blue", dice=SeededDice(seed), segment_bytes=8192, retire_damaged=retire
+        disk, node_id=node, cluster_name="blue", rng=SeededRng(seed), segment_bytes=8192, retire_damaged=retire
     )
 
 
-def damaged(seed: int = 0) -> tuple[ForgettingDisk, str]:
+def damaged(seed: int = 0) -> tuple[FaultyDisk, str]:
     """A disk whose log is damaged in the middle, and the id of its store."""
-    disk = ForgettingDisk(Random(seed))
+    disk = FaultyDisk(Random(seed))
     store = opened(disk)
     for number in range(1, 6):
         store.append(HardState(3, "n2"), [Entry(3, number, COMMAND, b"%d" % number)])
@@ -32,7 +32,7 @@ def damaged(seed: int = 0) -> tuple[ForgettingDisk, str]:
     return disk.reopen(), store.store_id
 
 
-def set_aside(disk: ForgettingDisk) -> list[str]:
+def set_aside(disk: FaultyDisk) -> list[str]:
     return sorted(name for name in disk._state.durable_names if "/" in name)
 
 
@@ -41,8 +41,8 @@ def test_corrupt_store_is_replaced_by_an_empty_one_with_a_new_id() -> None:
     store = opened(disk, 2)
     assert store.store_id != old
     assert store.retired is not None
-    assert (store.retired.store, store.retired.folder) == (old, f"retired-{old}")
-    assert "damaged" in store.retired.why
+    assert (store.retired.store, store.retired.directory) == (old, f"retired-{old}")
+    assert "damaged" in store.retired.reason
     assert (store.recovered.entries, store.hard_state) == ((), HardState(0, None))
     assert f"retired-{old}/{segment_name(1)}" in set_aside(disk)
     store.append(HardState(1, None), [Entry(1, 1, COMMAND, b"new")])

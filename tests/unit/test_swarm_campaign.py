@@ -10,8 +10,8 @@ import pytest
 from chaos.errors import ScenarioInvalid
 from chaos.sim.swarm.campaign import Campaign
 from chaos.sim.swarm.plan import draw_plan
-from chaos.sim.swarm.report import as_json, in_words
-from chaos.sim.swarm.repro import Wanted, parse_faults
+from chaos.sim.swarm.report import as_json, format_report
+from chaos.sim.swarm.repro import RunOptions, parse_faults
 from chaos.sim.swarm.result import Failure, SeedResult
 
 TOTALS = ("seeds", "failures", "sometimes", "events", "virtual_s", "wall_s")
@@ -28,7 +28,7 @@ def outcome(plan, *, failures=(), unknown=(), digest="", **sometimes):
 
 def campaign(run, wanted=None, **options):
     said = []
-    return Campaign(run, wanted or Wanted(), say=said.append, **options), said
+    return Campaign(run, wanted or RunOptions(), say=said.append, **options), said
 
 
 def fails_with(*names):
@@ -49,7 +49,7 @@ def test_totals_and_medians_of_a_clean_campaign():
     assert report.sometimes == {"leader-changed": 120, "never": 0}
     assert report.weak == ("never",)
     assert set(TOTALS) <= set(as_json(report))
-    assert any("no seed reached never" in line for line in in_words(report))
+    assert any("no seed reached never" in line for line in format_report(report))
 
 
 def test_small_campaign_reports_no_coverage_gaps():
@@ -60,7 +60,7 @@ def test_small_campaign_reports_no_coverage_gaps():
 def test_failure_names_its_checker_and_repro_command():
     made, said = campaign(
         lambda plan, digest: outcome(plan, failures=(Failure("vote-once", "two votes"),) if plan.seed == 3 else ()),
-        Wanted(breaks=("double-vote",), transport="direct"),
+        RunOptions(breaks=("double-vote",), transport="direct"),
     )
     report = made.carry_out(range(5))
     (failed,) = report.failures
@@ -91,7 +91,7 @@ def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():
     (failed,) = made.carry_out([seed]).failures
     words = failed.shrunk.split()
     numbers = parse_faults(words[words.index("--faults") + 1])
-    kept = Wanted(faults=numbers).applied(draw_plan(seed)).faults
+    kept = RunOptions(faults=numbers).apply(draw_plan(seed)).faults
     assert sorted(fault.kind for fault in kept) == ["isolate", "kill"]
     assert ("--policy" in words) == (draw_plan(seed).profile.policy != "fifo")
 
@@ -99,7 +99,7 @@ def test_a_failing_seed_is_shrunk_to_the_faults_that_matter():
 def test_the_same_fault_drawn_twice_is_counted_twice_when_shrunk():
     plan = draw_plan(seed_with("kill"))
     doubled = plan.with_faults((plan.faults[0], plan.faults[0]))
-    assert Wanted(faults=(0, 1)).applied(doubled).faults == doubled.faults
+    assert RunOptions(faults=(0, 1)).apply(doubled).faults == doubled.faults
 
 
 def test_nondeterministic_seeds_are_reported():
@@ -127,7 +127,7 @@ def test_interrupt_returns_partial_results():
     report = made.carry_out(range(100), twice=range(100), again=lambda seeds: {})
     assert (report.interrupted, report.seeds) == (True, 5), "the seed under way ends as it would"
     assert (report.ok, report.compared) == (True, None)
-    assert any("interrupted" in line for line in in_words(report))
+    assert any("interrupted" in line for line in format_report(report))
     assert signal.getsignal(signal.SIGINT) is before
 
 
@@ -144,12 +144,12 @@ def test_a_second_interruption_ends_at_once():
 
 def test_faults_are_named_by_their_numbers():
     plan = draw_plan(0)
-    assert Wanted(faults=(0, 2)).applied(plan).faults == (plan.faults[0], plan.faults[2])
-    assert Wanted(faults=()).applied(plan).faults == ()
-    assert Wanted(faults=()).line(0) == "skerry sim --seed 0 --faults none"
+    assert RunOptions(faults=(0, 2)).apply(plan).faults == (plan.faults[0], plan.faults[2])
+    assert RunOptions(faults=()).apply(plan).faults == ()
+    assert RunOptions(faults=()).repro_command(0) == "skerry sim --seed 0 --faults none"
     assert parse_faults("2,0,2") == (0, 2)
     with pytest.raises(ScenarioInvalid):
-        Wanted(faults=(99,)).applied(plan)
+        RunOptions(faults=(99,)).apply(plan)
     with pytest.raises(ScenarioInvalid):
         parse_faults("all")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from chaos.scenario.backend import Answer, NotSent, Unanswered
-from chaos.sim.swarm.clients import Clients, request_of, told
+from chaos.scenario.backend import ApiResponse, NotSent, NoResponse
+from chaos.sim.swarm.clients import Clients, request_of, classify_response
 from chaos.sim.swarm.load import Call
 from tests.support.virtual_loop import run_virtually
 
-OK = Answer(201, {"index": 7, "version": 1})
+OK = ApiResponse(201, {"index": 7, "version": 1})
 SUBMIT = Call(10, "submit", "j1", "j1.1", "n2", {"name": "j1"})
 
 
@@ -23,7 +23,7 @@ class Api:
         self.answers = list(answers)
         self.asked = []
 
-    async def ask(self, replica, path, *, body=None, timeout_s):
+    async def request(self, replica, path, *, body=None, timeout_s):
         self.asked.append((replica, path, body))
         answer = self.answers.pop(0)
         if isinstance(answer, Exception):
@@ -56,32 +56,32 @@ def test_an_acknowledged_write_is_remembered_with_its_index():
 
 def test_the_last_acknowledged_file_is_that_of_the_highest_index():
     clients, _, _ = carried_out(SUBMIT, OK)
-    assert clients.files() == {"j1": {"name": "j1"}}
+    assert clients.job_files() == {"j1": {"name": "j1"}}
     clients.acknowledged["j1.4"] = ("j1", "stop", 9)
-    assert clients.files() == {}, "it was stopped since"
+    assert clients.job_files() == {}, "it was stopped since"
     clients.acknowledged["j1.4"] = ("j1", "stop", 3)
     clients.unknown["j1.3"] = SUBMIT
-    assert clients.files() == {}, "something of unknown fate may have changed it"
+    assert clients.job_files() == {}, "something of unknown fate may have changed it"
 
 
 def test_unknown_outcome_stays_unknown_after_a_rejected_retry():
-    refused = Answer(409, {"code": "version-conflict", "outcome": "not-done"})
-    clients, _, _ = carried_out(SUBMIT, Unanswered("timeout"), refused)
+    refused = ApiResponse(409, {"code": "version-conflict", "outcome": "not-done"})
+    clients, _, _ = carried_out(SUBMIT, NoResponse("timeout"), refused)
     assert list(clients.unknown) == ["j1.1"]
-    clients, _, _ = carried_out(SUBMIT, Unanswered("timeout"), OK)
+    clients, _, _ = carried_out(SUBMIT, NoResponse("timeout"), OK)
     assert clients.unknown == {}
 
 
 def test_node_operation_is_recorded_unless_its_outcome_is_unknown():
     cordon = Call(10, "cordon", "a1", "op0.1", "n2")
     clients, _, _ = carried_out(cordon, OK)
-    assert clients.orders() == {"a1": [cordon]}
-    clients, _, _ = carried_out(cordon, Unanswered("timeout"), OK)
-    assert clients.orders() == {}, "the first one may still be carried out"
+    assert clients.node_operations() == {"a1": [cordon]}
+    clients, _, _ = carried_out(cordon, NoResponse("timeout"), OK)
+    assert clients.node_operations() == {}, "the first one may still be carried out"
 
 
 def test_unknown_outcome_is_retried_on_another_replica_with_the_same_id():
-    clients, api, trace = carried_out(SUBMIT, Unanswered("timeout"), OK)
+    clients, api, trace = carried_out(SUBMIT, NoResponse("timeout"), OK)
     assert [replica for replica, _, _ in api.asked] == ["n2", "n3"]
     assert api.asked[0][2]["request_id"] == api.asked[1][2]["request_id"]
     assert clients.unknown == {}
@@ -100,13 +100,13 @@ def test_list_call_reads_one_job_from_the_listing():
     call = msgspec.structs.replace(SUBMIT, kind="list")
     listed = {"jobs": [{"job": "team/j1", "version": 4}, {"job": "default/j1", "version": 2}]}
     assert request_of(call) == ("/v1/jobs", None)
-    assert told(call, 200, listed) == ("ok", {"version": 2}, "")
-    assert told(call, 200, {"jobs": []}) == ("ok", {"version": 0}, "")
-    assert told(call, 503, {"code": "no-quorum"}) == ("fail", {}, "no-quorum")
+    assert classify_response(call, 200, listed) == ("ok", {"version": 2}, "")
+    assert classify_response(call, 200, {"jobs": []}) == ("ok", {"version": 0}, "")
+    assert classify_response(call, 503, {"code": "no-quorum"}) == ("fail", {}, "no-quorum")
 
 
 def test_unknown_outcome_can_be_resolved_later():
-    clients, api, _ = carried_out(SUBMIT, *[Unanswered("timeout")] * 4)
+    clients, api, _ = carried_out(SUBMIT, *[NoResponse("timeout")] * 4)
     assert list(clients.unknown) == ["j1.1"]
     api.answers = [OK]
     assert run_virtually(clients.resolve_unknown()) == 0
@@ -120,7 +120,7 @@ def test_unsent_call_is_retried_on_the_next_replica():
 
 
 def test_permanent_rejection_is_not_retried():
-    refusal = Answer(422, {"code": "never-fits", "outcome": "not-done"})
+    refusal = ApiResponse(422, {"code": "never-fits", "outcome": "not-done"})
     clients, api, trace = carried_out(SUBMIT, refusal)
     assert len(api.asked) == 1
     assert trace.phases == ["invoke", "fail"]
@@ -147,7 +147,7 @@ def test_a_doubled_call_is_made_twice_under_one_id():
     ],
 )
 def test_response_classification(kind, status, document, phase):
-    assert told(Call(0, kind, "j1", "j1.1", "n1"), status, document)[0] == phase
+    assert classify_response(Call(0, kind, "j1", "j1.1", "n1"), status, document)[0] == phase
 
 
 def test_taints_and_their_removal_name_the_same_taint():

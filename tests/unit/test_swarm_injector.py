@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from chaos.sim.swarm.injector import HANDED_OVER_S, Injector
+from chaos.sim.swarm.injector import TRANSFER_WAIT_S, Nemesis
 from chaos.sim.swarm.kinds import Fault
 from tests.support.virtual_loop import run_virtually
 
@@ -40,7 +40,7 @@ class Trace:
 def cuts_of(stands_s):
     """Run a 2 s interrupt-transfer fault at 1 s, with a campaign at `stands_s`. Return the (time, cut links) log."""
     stage = Stage(stands_s)
-    run_virtually(Injector(stage, Trace(), None).run([Fault("interrupt-transfer", 1_000, 2_000, ("leader",))]))
+    run_virtually(Nemesis(stage, Trace(), None).run([Fault("interrupt-transfer", 1_000, 2_000, ("leader",))]))
     return [(round(at_s, 2), links) for at_s, links in stage.cuts]
 
 
@@ -49,4 +49,4 @@ def test_leader_is_isolated_when_its_successor_campaigns_and_later_healed():
 
 
 def test_leader_is_isolated_even_if_no_replica_campaigns():
-    assert cuts_of(9.0)[0][0] == 1 + HANDED_OVER_S
+    assert cuts_of(9.0)[0][0] == 1 + TRANSFER_WAIT_S

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from chaos.sim.swarm.kinds import KINDS, LOSING, Fault
+from chaos.sim.swarm.kinds import KINDS, DATA_LOSS_KINDS, Fault
 from chaos.sim.swarm.load import job_names
-from chaos.sim.swarm.names import TEAM, job_of
+from chaos.sim.swarm.names import TEAM, qualified_name
 from chaos.sim.swarm.plan import draw_plan, plan_from_builtins, plan_to_builtins
 from chaos.sim.swarm.profile import draw_profile
-from chaos.sim.swarm.schedule import fair, losers
+from chaos.sim.swarm.schedule import make_survivable, replicas_losing_data
 from scheduler.jobfile import resolve_object
 
 SEEDS = range(400)
@@ -62,7 +62,7 @@ def test_job_names_repeat_across_namespaces_and_calls_target_the_right_one(plans
         shared += sum(f"{TEAM}/{name}" in names for name in names)
         for call in plan.load:
             if call.kind == "submit":
-                assert job_of(call.target) == f"{call.job.get('namespace', 'default')}/{call.job['name']}"
+                assert qualified_name(call.target) == f"{call.job.get('namespace', 'default')}/{call.job['name']}"
             elif call.kind in ("stop", "read", "promote"):
                 assert call.target in names
     assert shared > len(plans)
@@ -83,7 +83,7 @@ def test_only_some_seeds_have_affinity_node_loss_a_watcher_or_a_backup(plans):
         [plan for plan in plans if plan.backup],
     ):
         assert len(plans) // 10 < len(chosen) < len(plans) // 2
-    assert all(plan.node_loss.node not in plan.living for plan in plans if plan.node_loss)
+    assert all(plan.node_loss.node not in plan.surviving_agents for plan in plans if plan.node_loss)
 
 
 def test_about_one_seed_in_twenty_runs_over_http(plans):
@@ -108,25 +108,25 @@ def test_faults_lie_within_the_safety_phase(plans):
 
 def test_synced_bytes_are_never_lost_on_half_of_the_replicas(plans):
     for plan in plans:
-        assert len(losers(plan.faults)) <= (len(plan.profile.replicas) - 1) // 2
-        assert len(set(losers(plan.faults))) == len(losers(plan.faults))
-    assert any(losers(plan.faults) for plan in plans)
+        assert len(replicas_losing_data(plan.faults)) <= (len(plan.profile.replicas) - 1) // 2
+        assert len(set(replicas_losing_data(plan.faults))) == len(replicas_losing_data(plan.faults))
+    assert any(replicas_losing_data(plan.faults) for plan in plans)
 
 
 def test_second_data_loss_becomes_a_power_loss():
     profile = msgspec.structs.replace(draw_profile(0), replicas=draw_profile(0).replicas[:3])
-    schedule = fair(
+    schedule = make_survivable(
         (Fault("wipe", 1, 1, ("n1",)), Fault("bit-rot", 2, 1, ("n2",)), Fault("wipe", 3, 1, ("n1",))), profile
     )
     assert [fault.kind for fault in schedule] == ["wipe", "power", "power"]
-    assert all(KINDS[kind].group == "disk" for kind in LOSING)
+    assert all(KINDS[kind].group == "disk" for kind in DATA_LOSS_KINDS)
 
 
 def test_the_core_is_a_majority_of_replicas_that_kept_their_disks(plans):
     for plan in plans:
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
         assert len(replicas) > len(plan.profile.replicas) / 2
-        assert not set(replicas) & set(losers(plan.faults))
+        assert not set(replicas) & set(replicas_losing_data(plan.faults))
         everybody = {*plan.profile.replica_names, *plan.profile.agent_names}
         assert set(plan.core) | {name for name, _ in plan.rest} == everybody
         assert not set(plan.core) & {name for name, _ in plan.rest}
@@ -152,5 +152,5 @@ def test_changing_the_faults_does_not_change_the_load(plans):
 def test_the_documentation_lists_every_fault_as_it_is():
     text = (Path(__file__).parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
     listed = [line for line in text.splitlines() if line.startswith("| `") and line.count("|") == 4]
-    rows = [f"| `{kind.name}` | {kind.group} | {kind.does} |" for kind in KINDS.values()]
+    rows = [f"| `{kind.name}` | {kind.group} | {kind.description} |" for kind in KINDS.values()]
     assert sorted(line for line in listed if line in rows) == sorted(rows)

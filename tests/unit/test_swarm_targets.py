@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from chaos.sim.swarm.injector import Injector
+from chaos.sim.swarm.injector import Nemesis
 from chaos.sim.swarm.kinds import KINDS, Fault
-from chaos.sim.swarm.targets import links_of, resolved
+from chaos.sim.swarm.targets import links_of, resolve_roles
 
 REPLICAS = ("n1", "n2", "n3", "n4", "n5")
 AGENTS = ("a1", "a2")
@@ -56,9 +56,9 @@ def test_every_network_fault_hits_links_and_no_other_does():
 
 def test_leader_role_is_resolved_at_injection_time():
     fault = Fault("kill", 0, 1, ("leader",))
-    assert resolved(fault, "n2", REPLICAS).nodes == ("n2",)
-    assert resolved(fault, None, REPLICAS).nodes == ("n1",), "without one somebody is hit all the same"
-    assert resolved(Fault("isolate", 0, 1, ("leader", "n2")), "n2", REPLICAS).nodes == ("n2",)
+    assert resolve_roles(fault, "n2", REPLICAS).nodes == ("n2",)
+    assert resolve_roles(fault, None, REPLICAS).nodes == ("n1",), "without one somebody is hit all the same"
+    assert resolve_roles(Fault("isolate", 0, 1, ("leader", "n2")), "n2", REPLICAS).nodes == ("n2",)
 
 
 class _Stage:
@@ -83,6 +83,6 @@ class _Trace:
 def test_network_fault_is_traced_with_its_links():
     """The page and the story of a simulated run have nothing else to know a partition by."""
     trace = _Trace()
-    Injector(_Stage(), trace, None).fire(0, Fault("one-way-partition", 0, 1, ("n1", "a1"), ("n2", "a2")))
+    Nemesis(_Stage(), trace, None).inject(0, Fault("one-way-partition", 0, 1, ("n1", "a1"), ("n2", "a2")))
     ((kind, fields),) = trace.told
     assert (kind, fields["args"]["links"]) == ("fault", ["n1~n2", "n1~a2", "a1~n2"]), "agents never talk to each other"

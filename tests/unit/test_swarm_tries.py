@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from chaos.sim.swarm.tries import mistried
+from chaos.sim.swarm.tries import check_restarts
 from scheduler import evaluations
 from scheduler.model import RestartPolicy
 from scheduler.state import books
@@ -17,21 +17,21 @@ ONE = "default/one.0"
 
 def lived(seed: int) -> str:
     """What is wrong with a world in which work fails, finishes, gets lost and is changed, at any time."""
-    dice, world = Random(seed), World("a1", "a2")
+    rng, world = Random(seed), World("a1", "a2")
     for _ in range(100):
-        world.now_ms += dice.choice((0, 300, 1_100, 4_000, 70_000))
-        name = dice.choice(("one", "two"))
-        chance = dice.random()
+        world.now_ms += rng.choice((0, 300, 1_100, 4_000, 70_000))
+        name = rng.choice(("one", "two"))
+        chance = rng.random()
         if chance < 0.06:
-            policy = dice.choice(tuple(RestartPolicy))
-            limit = -1 if policy is RestartPolicy.NEVER else dice.choice((0, 2, 6))
-            spec = job(name, kind="batch", restart_policy=policy, backoff_limit=limit, replicas=dice.choice((1, 2)),
+            policy = rng.choice(tuple(RestartPolicy))
+            limit = -1 if policy is RestartPolicy.NEVER else rng.choice((0, 2, 6))
+            spec = job(name, kind="batch", restart_policy=policy, backoff_limit=limit, replicas=rng.choice((1, 2)),
                        on_disconnect="stop")  # fmt: skip
             world.submit(spec)
         elif chance < 0.08:
             world.stop(name)
         elif chance < 0.12 and all(world.state.registration(node).lost_index == 0 for node in ("a1", "a2")):
-            world.lose(dice.choice(("a1", "a2")))
+            world.lose(rng.choice(("a1", "a2")))
         elif chance < 0.2:
             for node in ("a1", "a2"):
                 world.register(node)
@@ -39,9 +39,9 @@ def lived(seed: int) -> str:
             if shown["state"] == "placed" and world.state.registration(shown["node"]).lost_index == 0:
                 world.runs(f"default/{name}.0")
             elif shown["state"] in ("running", "stopping"):
-                world.ends(f"default/{name}.0", dice.choice((OK, BAD, BAD, BAD, LOST)))
+                world.ends(f"default/{name}.0", rng.choice((OK, BAD, BAD, BAD, LOST)))
         world.schedule()
-        if wrong := mistried(world.state):
+        if wrong := check_restarts(world.state):
             return wrong
     return ""
 
@@ -60,16 +60,16 @@ def test_restart_without_backoff_is_detected(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_ignored_backoff_limit_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluations, "starts_again", lambda policy, ended, failures, limit: policy != "Never")
+    monkeypatch.setattr(evaluations, "should_restart", lambda policy, ended, failures, limit: policy != "Never")
     assert any("was restarted after" in wrong or "is pending a restart" in wrong for wrong in campaign())
 
 
 def test_giving_up_too_early_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    count = books.Books._count_end
+    count = books.StateStore._count_end
 
-    def twice(self: books.Books, row: int, ended: object, time_ms: int) -> None:
+    def twice(self: books.StateStore, row: int, ended: object, time_ms: int) -> None:
         count(self, row, ended, time_ms)
         self.attempts.failures[row] += 1
 
-    monkeypatch.setattr(books.Books, "_count_end", twice)
+    monkeypatch.setattr(books.StateStore, "_count_end", twice)
     assert any("was not restarted" in wrong for wrong in campaign())

@@ -5,8 +5,8 @@ from __future__ import annotations
 from chaos.sim.swarm.kinds import Fault
 from chaos.sim.swarm.plan import draw_plan
 from chaos.sim.swarm.profile import draw_profile
-from chaos.sim.swarm.vigil_load import AFTER_MS, BEFORE_MS, PROBES_MAX, FailoverProbe, draw_failover_probes
-from chaos.sim.swarm.vigils import JOB, FailoverWorkload
+from chaos.sim.swarm.vigil_load import PROBE_AFTER_MS, PROBE_BEFORE_MS, PROBES_MAX, FailoverProbe, draw_failover_probes
+from chaos.sim.swarm.vigils import PROBE_JOB, FailoverWorkload
 from tests.support.virtual_loop import run_virtually
 
 REPLICAS = ("n1", "n2", "n3")
@@ -16,7 +16,7 @@ class Clients:
     def __init__(self):
         self.calls = []
 
-    async def carry_out(self, call):
+    async def execute(self, call):
         self.calls.append((call.kind, call.target, call.replica))
         return True
 
@@ -29,8 +29,8 @@ def kept(probe, leader="n2"):
 
 def test_the_leader_is_written_to_first_then_another_and_both_are_read():
     calls = kept(FailoverProbe(10, "v1", writes=2, wait_ms=5, other=2))
-    assert calls[:3] == [("submit", JOB, "n2"), ("submit", JOB, "n2"), ("submit", JOB, "n1")]
-    assert sorted(calls[3:]) == [(kind, JOB, replica) for kind in ("list", "read") for replica in ("n1", "n2")]
+    assert calls[:3] == [("submit", PROBE_JOB, "n2"), ("submit", PROBE_JOB, "n2"), ("submit", PROBE_JOB, "n1")]
+    assert sorted(calls[3:]) == [(kind, PROBE_JOB, replica) for kind in ("list", "read") for replica in ("n1", "n2")]
 
 
 def test_transfer_is_requested_from_the_leader_and_may_name_a_target():
@@ -40,7 +40,7 @@ def test_transfer_is_requested_from_the_leader_and_may_name_a_target():
 
 
 def test_first_replica_is_used_when_there_is_no_leader():
-    assert kept(FailoverProbe(10, "v1", writes=1, wait_ms=5, other=1), leader=None)[0] == ("submit", JOB, "n1")
+    assert kept(FailoverProbe(10, "v1", writes=1, wait_ms=5, other=1), leader=None)[0] == ("submit", PROBE_JOB, "n1")
 
 
 def test_probes_accompany_replica_faults_and_prefer_leader_faults():
@@ -62,5 +62,5 @@ def test_most_seeds_have_probes_close_to_their_faults():
     assert sum(len(plan.failover_probes) == PROBES_MAX for plan in plans) > 50
     for plan in plans:
         for probe in plan.failover_probes:
-            assert any(-BEFORE_MS <= probe.at_ms - fault.at_ms <= AFTER_MS for fault in plan.faults)
+            assert any(-PROBE_BEFORE_MS <= probe.at_ms - fault.at_ms <= PROBE_AFTER_MS for fault in plan.faults)
     assert any(plan.successor for plan in plans)

@@ -15,21 +15,21 @@ from structlog import get_logger
 
 from scheduler import timekeeper
 from scheduler.commands import Run, StartRuns, SubmitJob, decode
-from scheduler.engine.drafts import draft
+from scheduler.engine.drafts import make_plan
 from scheduler.errors import JobFileError
 from scheduler.explain import explain
 from scheduler.jobfile import resolve_object
-from scheduler.model import Timetable
-from scheduler.rehearsal import rehearse
-from scheduler.state import State
-from scheduler.timekeeper import AT_ONCE, Timekeeper, next_run_ms
+from scheduler.model import CronSchedule
+from scheduler.rehearsal import dry_run
+from scheduler.state import FSM
+from scheduler.timekeeper import JOBS_PER_BATCH, PeriodicController, next_run_ms
 from scheduler.timetable import last_ms, next_ms
 from tests.support.scheduler_world import BAD, OK, World, job
 from tests.support.state_views import whole
 from tests.support.virtual_loop import VirtualLoop
 
 NIGHTLY = {"name": "nightly", "kind": "batch", "command": ["/bin/true"], "schedule": "30 2 * * *"}
-MINUTELY = Timetable("* * * * *")
+MINUTELY = CronSchedule("* * * * *")
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
 
@@ -50,7 +50,7 @@ def at(text: str) -> int:
     ],
 )
 def test_next_run_time(schedule: str, zone: str, after: str, comes: str) -> None:
-    timetable = Timetable(schedule, zone)
+    timetable = CronSchedule(schedule, zone)
     assert next_ms(timetable, at(after)) == at(comes)
     assert last_ms(timetable, at(comes)) == at(comes)
     assert last_ms(timetable, at(comes) + 999) == at(comes)
@@ -105,7 +105,9 @@ class Clocked(World):
 
         async def look() -> None:
             consensus: Any = SimpleNamespace(propose=propose)
-            keeper = Timekeeper(consensus=consensus, state=self.state, wall_ms=lambda: self.now_ms, log=get_logger())
+            keeper = PeriodicController(
+                consensus=consensus, state=self.state, wall_ms=lambda: self.now_ms, log=get_logger()
+            )
             with suppress(TimeoutError):
                 await asyncio.wait_for(keeper.run(), 0.02)
 
@@ -143,7 +145,7 @@ def test_idle_periodic_job_shows_its_next_run() -> None:
     found = explain(world.state, "default/web", world.now_ms)
     assert found is not None
     assert found["reason"].startswith("waiting for its next run, * * * * * (UTC); 0 of 1 allocations run")
-    told = rehearse(world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms))
+    told = dry_run(world.state.freeze(), SubmitJob(job(kind="batch", cron=MINUTELY), "plan", -1, world.now_ms))
     assert told["next_run_ms"] == at("2026-03-01T02:31")
 
 
@@ -161,7 +163,7 @@ def test_forbid_skips_a_run_while_the_previous_is_active() -> None:
 
 
 def test_replace_stops_the_previous_run_first() -> None:
-    world = clocked(cron=Timetable("* * * * *", "UTC", "Replace"))
+    world = clocked(cron=CronSchedule("* * * * *", "UTC", "Replace"))
     world.minute()
     world.schedule()
     world.runs("default/web.0")
@@ -208,7 +210,7 @@ def test_schedule_change_is_a_revision_that_stops_nothing_and_can_be_rolled_back
     world.minute()
     world.schedule()
     world.runs("default/web.0")
-    world.submit(job(kind="batch", cron=Timetable("0 9 * * *")))
+    world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *")))
     assert world.state_of("default/web.0") == "running"
     newest, first = world.state.history("default/web") or ()
     assert newest["changes"] == [{"field": "schedule", "before": "* * * * *", "after": "0 9 * * *"}]
@@ -216,27 +218,27 @@ def test_schedule_change_is_a_revision_that_stops_nothing_and_can_be_rolled_back
     before = world.state.revision("default/web", None)
     assert before == job(kind="batch", cron=MINUTELY)
     world.submit(job(kind="batch", cron=MINUTELY, command=("/bin/other",)))
-    ((runs,), _) = world.state.desired_for(world.shown("default/web.0")["node"])
+    ((runs,), _) = world.state.desired_for(world.formatted("default/web.0")["node"])
     assert runs.workload.command == job().workload.command, "it ends as what it began as"
     world.stop()
-    world.submit(job(kind="batch", cron=Timetable("0 9 * * *"), command=("/bin/other",)))
+    world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *"), command=("/bin/other",)))
     assert [told["version"] for told in world.state.history("default/web") or ()] == [4, 3, 2, 1]
 
 
 def test_job_still_waits_for_its_run_after_a_snapshot() -> None:
-    world, copy = clocked(), State()
+    world, copy = clocked(), FSM()
     frozen = world.state.freeze()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
     assert copy.job_state("default/web") == "scheduled"
-    assert draft(copy, world.now_ms).placements == ()
+    assert make_plan(copy, world.now_ms).placements == ()
 
 
 def test_another_schedule_counts_from_when_it_was_submitted() -> None:
     world = Clocked("a1")
     world.now_ms = at("2026-03-01T01:00")
-    world.submit(job(kind="batch", cron=Timetable("0 9 * * *")))
+    world.submit(job(kind="batch", cron=CronSchedule("0 9 * * *")))
     world.now_ms = at("2026-03-01T08:00")
-    world.submit(job(kind="batch", cron=Timetable("0 7 * * *")))
+    world.submit(job(kind="batch", cron=CronSchedule("0 7 * * *")))
     assert world.leader_looks() == []
     world.now_ms = at("2026-03-02T07:00")
     assert world.leader_looks() == [world.now_ms]
@@ -299,10 +301,10 @@ def test_pending_allocations_after_an_update_survive_a_snapshot(placed: int) -> 
         world.schedule()
     world.minute()
     assert len(world.schedule().placed if placed else ()) == placed
-    world.submit(job(kind="batch", cron=Timetable("*/5 * * * *"), replicas=2, ports=(80,), priority=1))
-    frozen, copy = world.state.freeze(), State()
+    world.submit(job(kind="batch", cron=CronSchedule("*/5 * * * *"), replicas=2, ports=(80,), priority=1))
+    frozen, copy = world.state.freeze(), FSM()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
-    waiting = [len(state.books.jobs.by_id["default/web"].waiting) for state in (world.state, copy)]
+    waiting = [len(state.store.jobs.by_id["default/web"].pending) for state in (world.state, copy)]
     assert waiting == ([0, 0] if placed else [2, 2])
 
 
@@ -312,22 +314,22 @@ def test_a_scheduled_job_is_never_collected_and_outlives_a_snapshot() -> None:
     world.schedule()
     world.runs("default/web.0")
     world.ends("default/web.0", OK)
-    assert not world.state.books.jobs.finished
-    frozen, copy = world.state.freeze(), State()
+    assert not world.state.store.jobs.finished
+    frozen, copy = world.state.freeze(), FSM()
     copy.restore(frozen.index, frozen.term, frozen.chunks())
     assert whole(copy) == whole(world.state)
-    assert copy.books.jobs.timed.keys() == world.state.books.jobs.timed.keys() != set()
+    assert copy.store.jobs.periodic.keys() == world.state.store.jobs.periodic.keys() != set()
     world.stop()
-    assert world.state.books.jobs.finished
-    assert not world.state.books.jobs.timed
+    assert world.state.store.jobs.finished
+    assert not world.state.store.jobs.periodic
 
 
 async def test_only_changed_jobs_are_recomputed_and_in_batches() -> None:
-    world, count = World("a1"), 3 * AT_ONCE
+    world, count = World("a1"), 3 * JOBS_PER_BATCH
     for number in range(count):
         world.submit(job(f"j{number}", kind="batch", cron=MINUTELY))
     consensus: Any = None
-    keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+    keeper = PeriodicController(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
 
     async def goes_on() -> None:
         keeper.applied(world.state.index)
@@ -337,7 +339,7 @@ async def test_only_changed_jobs_are_recomputed_and_in_batches() -> None:
     with patch.object(timekeeper, "next_ms", return_value=world.now_ms + MINUTE_MS) as asked:
         task = asyncio.create_task(keeper.run())
         await asyncio.sleep(0)
-        assert asked.call_count == AT_ONCE, "others have their turns"
+        assert asked.call_count == JOBS_PER_BATCH, "others have their turns"
         await goes_on()
         assert asked.call_count == count
         world.submit(job("plain"))
@@ -383,12 +385,12 @@ def test_schedules_match_a_ticking_clock_across_offset_changes(zone: str, day: s
             if any(each.hour in hours and each.minute in minutes for each in passed):
                 expected.append(time)
         for time in times[192:-192]:
-            assert next_ms(Timetable(schedule, zone), time) == min(each for each in expected if each > time)
-            assert last_ms(Timetable(schedule, zone), time) == max(each for each in expected if each <= time)
+            assert next_ms(CronSchedule(schedule, zone), time) == min(each for each in expected if each > time)
+            assert last_ms(CronSchedule(schedule, zone), time) == max(each for each in expected if each <= time)
 
 
 def test_clock_beyond_the_calendar_has_no_next_run() -> None:
-    assert next_ms(Timetable("0 2 * * *", "Asia/Tokyo"), 1 << 53) is None
+    assert next_ms(CronSchedule("0 2 * * *", "Asia/Tokyo"), 1 << 53) is None
 
 
 def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list[int]], int]:
@@ -404,7 +406,9 @@ def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list
 
     async def main() -> None:
         consensus: Any = SimpleNamespace(propose=propose)
-        keeper = Timekeeper(consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger())
+        keeper = PeriodicController(
+            consensus=consensus, state=world.state, wall_ms=lambda: world.now_ms, log=get_logger()
+        )
         task = asyncio.create_task(keeper.run())
         for step_ms in steps_ms:
             world.now_ms += step_ms
@@ -422,7 +426,7 @@ def lead(world: World, *steps_ms: int, ignored: bool = False) -> tuple[list[list
 def scheduled(schedule: str) -> World:
     world = World("a1")
     world.now_ms = at("2027-10-31T00:55")  # five minutes before the repeated hour
-    world.submit(job(kind="batch", cron=Timetable(schedule, "Europe/Zurich", "Replace")))
+    world.submit(job(kind="batch", cron=CronSchedule(schedule, "Europe/Zurich", "Replace")))
     return world
 
 
@@ -437,7 +441,7 @@ def test_schedule_continues_after_a_clock_step_and_its_correction(step_ms: int) 
 def test_new_leader_with_a_slow_clock_repeats_no_run(skew_ms: int) -> None:
     world = scheduled("* * * * *")
     (before,), _ = lead(world, 0)
-    announced = next_run_ms(world.state.books.jobs.by_id["default/web"], world.now_ms - skew_ms)
+    announced = next_run_ms(world.state.store.jobs.by_id["default/web"], world.now_ms - skew_ms)
     (after,), _ = lead(world, -skew_ms)
     assert after[0] == announced == before[-1] + MINUTE_MS
 

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.trace.checkers.runs import at_most_one_process
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import FOREVER, Affliction, afflictions, beyond_promise
+from chaos.trace.faults import FOREVER, FaultInterval, fault_intervals, timing_fault
 
 
 def fault(at_ms: int, id: str, kind: str, target: str, **more: Any) -> Event:
@@ -21,13 +21,15 @@ def heal(at_ms: int, id: str) -> Event:
     return Event(at_ms << 16, "client", "c", at_ms, at_ms / 1000, "heal", {"id": id})
 
 
-def one(kind: str, target: str, **more: Any) -> Affliction:
-    (found,) = afflictions(Trace([fault(1, "f", kind, target, **more)]))
+def one(kind: str, target: str, **more: Any) -> FaultInterval:
+    (found,) = fault_intervals(Trace([fault(1, "f", kind, target, **more)]))
     return found
 
 
 def test_heal_ends_only_its_own_fault() -> None:
-    first, second = afflictions(Trace([fault(10, "f", "isolate", "n1"), fault(20, "g", "kill", "n2"), heal(30, "f")]))
+    first, second = fault_intervals(
+        Trace([fault(10, "f", "isolate", "n1"), fault(20, "g", "kill", "n2"), heal(30, "f")])
+    )
     assert (first.since_s, first.until_s, second.until_s) == (0.01, 0.03, FOREVER)
     assert (first.overlaps(0.03, 9), first.overlaps(0.031, 9)) == (True, False)
     assert (first.lasts_through(0.01, 0.03), first.lasts_through(0.01, 0.04)) == (True, False)
@@ -37,7 +39,7 @@ def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
     """A round that got through while a partition was being made is no proof against anybody."""
     mended = heal(900, "f")
     mended.f["args"] = {"whole_ms": 500, "healing_ms": 100}
-    (found,) = afflictions(Trace([fault(100, "f", "isolate", "n1"), mended]))
+    (found,) = fault_intervals(Trace([fault(100, "f", "isolate", "n1"), mended]))
     assert (found.overlaps(0.1, 0.2), found.overlaps(0.85, 9)) == (True, True)
     assert [found.lasts_through(*span) for span in ((0.31, 0.79), (0.29, 0.5), (0.5, 0.81))] == [True, False, False]
 
@@ -56,10 +58,10 @@ def test_fault_is_fully_effective_only_while_all_links_are_cut() -> None:
     ],
 )
 def test_which_nodes_a_fault_separates(
-    affliction: Affliction, apart: tuple[str, str] | None, together: tuple[str, str]
+    affliction: FaultInterval, apart: tuple[str, str] | None, together: tuple[str, str]
 ) -> None:
-    assert apart is None or affliction.parts(*apart)
-    assert not affliction.parts(*together)
+    assert apart is None or affliction.separates(*apart)
+    assert not affliction.separates(*together)
 
 
 def test_specific_fault_name_wins_and_sigstop_is_not_a_machine_pause() -> None:
@@ -67,9 +69,9 @@ def test_specific_fault_name_wins_and_sigstop_is_not_a_machine_pause() -> None:
     assert one("pause", "a1", by={"rule": "SIGSTOP"}).kind == "stopped-process"
     for kind, by, wanted in (("pause", "simulator", True), ("pause", "SIGSTOP", False), ("kill", "simulator", False)):
         trace = Trace([fault(10, "f", kind, "a1", by={"rule": by}), heal(20, "f")])
-        assert (beyond_promise(trace, ["a1"], 0.0, 1.0) is not None) is wanted
-        assert beyond_promise(trace, ["a2"], 0.0, 1.0) is None
-        assert beyond_promise(trace, ["a1"], 0.5, 1.0) is None
+        assert (timing_fault(trace, ["a1"], 0.0, 1.0) is not None) is wanted
+        assert timing_fault(trace, ["a2"], 0.0, 1.0) is None
+        assert timing_fault(trace, ["a1"], 0.5, 1.0) is None
 
 
 def run(at_ms: int, node: str, do: str, epoch: int) -> Event:

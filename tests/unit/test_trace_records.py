@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.trace.check import check_records, check_trace
-from chaos.trace.checkers.base import Rule, Watch, walk
+from chaos.trace.checkers.base import Rule, LiveChecker, run_rules
 from chaos.trace.checkers.completeness import trace_complete
 from chaos.trace.events import Event, Trace
 from chaos.trace.records import trace_of
@@ -18,7 +18,7 @@ from tests.support.trace_maker import good_run
 
 def test_memory_and_files_give_the_same_order_and_the_same_findings(tmp_path: Path) -> None:
     made = good_run()
-    from_files, from_memory = made.trace(tmp_path), trace_of(records(made), whole=False)
+    from_files, from_memory = made.trace(tmp_path), trace_of(records(made), lossless=False)
     assert [(e.ref, e.hlc, e.k, e.f) for e in from_memory] == [(e.ref, e.hlc, e.k, e.f) for e in from_files]
     assert check_trace(from_memory) == check_trace(from_files)
 
@@ -26,9 +26,9 @@ def test_memory_and_files_give_the_same_order_and_the_same_findings(tmp_path: Pa
 def test_in_memory_records_are_lossless(tmp_path: Path) -> None:
     lives = records(good_run())
     killed = next(life for life in lives if life[0] == "n3")
-    just_before = trace_of(lives, whole=False).lives[killed].last_hlc + 1
-    assert trace_of(lives, whole=False).lives[killed].may_have_lost(just_before)
-    assert not trace_of(lives).lives[killed].may_have_lost(just_before)
+    just_before = trace_of(lives, lossless=False).incarnations[killed].last_hlc + 1
+    assert trace_of(lives, lossless=False).incarnations[killed].may_have_lost(just_before)
+    assert not trace_of(lives).incarnations[killed].may_have_lost(just_before)
     assert check_records(lives).ok
 
 
@@ -36,7 +36,7 @@ class _Falling(Rule):
     """A number never falls."""
 
     name = "falling"
-    nothing = "no number"
+    empty_reason = "no number"
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,10 +52,10 @@ class _Falling(Rule):
 def test_live_checker_reports_at_the_violating_event_and_agrees_with_a_full_pass() -> None:
     events = [Event(i << 16, "n1", "a", i, i / 1000, kind, {"x": x}) for i, (kind, x) in enumerate(
         [("number", 1), ("other", 0), ("number", 3), ("number", 2), ("number", 5)], 1)]  # fmt: skip
-    watch = Watch([_Falling])
+    watch = LiveChecker([_Falling])
     told = [watch.feed(event) for event in events]
     assert [bool(findings) for findings in told] == [False, False, False, True, True]
-    (walked,) = walk(Trace(events), [_Falling])
+    (walked,) = run_rules(Trace(events), [_Falling])
     assert walked == told[-1][0]
     assert walked.refs == ("n1/a/3", "n1/a/4")
 

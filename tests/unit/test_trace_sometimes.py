@@ -8,7 +8,7 @@ import pytest
 
 from chaos.trace.events import Event, Trace
 from chaos.trace.records import trace_of
-from chaos.trace.sometimes import SITUATIONS, never_reached, sometimes
+from chaos.trace.sometimes import COVERAGE_POINTS, never_reached, sometimes
 from tests.support.full_run import full_run
 from tests.support.long_run import records
 
@@ -102,7 +102,7 @@ def trace(told: list[Told]) -> Trace:
     return Trace(events)
 
 
-@pytest.mark.parametrize("name", SITUATIONS)
+@pytest.mark.parametrize("name", COVERAGE_POINTS)
 def test_coverage_point_is_counted_once(name: str) -> None:
     assert sometimes(trace(REACHED[name]))[name] == 1
 
@@ -136,7 +136,7 @@ def test_similar_events_are_not_counted(name: str, told: list[Told]) -> None:
 
 def test_an_empty_run_reached_nothing_and_a_campaign_of_it_is_weak() -> None:
     assert set(sometimes(trace([])).values()) == {0}
-    assert never_reached([sometimes(trace([]))]) == list(SITUATIONS)
+    assert never_reached([sometimes(trace([]))]) == list(COVERAGE_POINTS)
     one, other = sometimes(trace(REACHED["node-lost"])), sometimes(trace_of(records(full_run())))
     left = never_reached([one, other])
     assert not {"node-lost", "leader-changed", "stale-token-rejected"} & set(left)

@@ -12,9 +12,9 @@ from chaos.trace.events import Event, Trace
 from chaos.trace.explain import explain_trace
 from chaos.view.bars import Bar, Timeline, absences, operations, roles, workloads
 from chaos.view.columns import column
-from chaos.view.faults import Band, bands, toxic_bars, toxics
-from chaos.view.lanes import axis, lanes_of
-from chaos.view.messages import DELIVERED, DROPPED, UNSEEN, class_of, messages_of
+from chaos.view.faults import Band, bands, toxic_bars, toxic_bursts
+from chaos.view.lanes import time_axis, lanes_of
+from chaos.view.messages import DELIVERED, DROPPED, UNSEEN, message_class, messages_of
 from chaos.view.model import page_data
 from tests.support.trace_maker import good_run
 from tests.support.view_runs import START_MS
@@ -38,7 +38,7 @@ class Made:
 
     def line(self) -> Timeline:
         trace = self.trace()
-        return Timeline(trace, lanes_of(trace), axis(trace))
+        return Timeline(trace, lanes_of(trace), time_axis(trace))
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_client_that_also_injects_faults_keeps_a_client_lane():
     line = made.line()
     assert [lane.kind for lane in line.lanes] == ["client"]
     assert _words(operations(line)) == [("acked", "submit default/x")]
-    assert toxic_bars(line, toxics(line)) == []
+    assert toxic_bars(line, toxic_bursts(line)) == []
 
 
 def test_replica_that_serves_writes_is_not_a_client():
@@ -94,18 +94,18 @@ def test_replica_that_serves_writes_is_not_a_client():
 def test_the_axis_never_shows_a_receipt_before_its_sending_though_the_clocks_differ():
     send = Event(5000 << 16, "n1", "1", 1, 5.0, "send", {"m": "1"})
     receipt = Event((5000 << 16) + 1, "n2", "1", 1, 3.2, "recv", {"m": "1"})  # its wall clock is slow
-    assert axis(Trace([send, receipt])) == [0, 0]
+    assert time_axis(Trace([send, receipt])) == [0, 0]
 
 
 def test_the_axis_takes_microseconds_from_the_wall_clock_where_it_agrees():
     first = Event(5000 << 16, "n1", "1", 1, 5.0001, "note", {})
     second = Event(5001 << 16, "n1", "1", 2, 5.001250, "note", {})
-    assert axis(Trace([first, second])) == [100, 1250]
+    assert time_axis(Trace([first, second])) == [100, 1250]
 
 
 def test_axis_is_monotonic_within_an_incarnation():
     events = [Event((5000 << 16) + i, "n1", "1", i, 5.0 + us / 1e6, "note", {}) for i, us in enumerate((700, 200, 800))]
-    assert axis(Trace(events)) == [700, 700, 800]
+    assert time_axis(Trace(events)) == [700, 700, 800]
 
 
 def test_sends_are_paired_with_receives_or_marked_lost():
@@ -153,7 +153,7 @@ def test_address_is_resolved_to_the_node_that_received_the_message():
      ("brand-new", "other")],
 )  # fmt: skip
 def test_message_types_fall_into_classes(type_, expected):
-    assert class_of(type_) == expected
+    assert message_class(type_) == expected
 
 
 def test_roles_follow_each_other_and_a_term_seen_in_a_vote_does_not_end_a_role():
@@ -246,7 +246,7 @@ def test_a_scenarios_partition_has_sides_links_and_its_heal():
     made.at(11, "proxy", "fault", id="q", kind="timeout", target="n1~n2", args={}, by={"proxy": "n1~n2"})
     made.at(30, "client", "heal", id="p", kind="partition", target="n1")
     line = made.line()
-    (band,) = bands(line, toxics(line))
+    (band,) = bands(line, toxic_bursts(line))
     assert (band.sides, band.links) == (((0,), (1, 2)), ((0, 1), (1, 0)))
     assert (band.label, band.start // 1000, band.end // 1000, band.cut) == ("partition n1 | n2 n3", 10, 30, True)
 
@@ -264,26 +264,26 @@ def _toxic_run(*links: str, kind: str = "timeout") -> Timeline:
 
 def test_toxics_outside_a_scenario_form_a_band_with_derived_sides():
     line = _toxic_run("n1~n2", "n2~n1", "n1~n3", "n3~n1", "a1~n1")
-    (band,) = bands(line, toxics(line))
+    (band,) = bands(line, toxic_bursts(line))
     assert band.sides == ((0,), (1, 2, 3))
 
 
 def test_one_way_cut_shows_its_link_but_no_sides():
     line = _toxic_run("n1~n2", "n1~n3")
-    (band,) = bands(line, toxics(line))
+    (band,) = bands(line, toxic_bursts(line))
     assert (band.sides, band.links, band.cut) == ((), ((0, 1), (0, 2)), True)
     assert band.label == "timeout n1→n2 n1→n3"
 
 
 def test_agents_cut_off_from_a_replica_do_not_make_its_one_way_cut_a_partition():
     line = _toxic_run("n1~n2", "n1~n3", "a1~n1")
-    (band,) = bands(line, toxics(line))
+    (band,) = bands(line, toxic_bursts(line))
     assert band.sides == (), "n2 and n3 still reach n1"
 
 
 def test_a_delay_is_no_cut():
     line = _toxic_run("n1~n2", "n2~n1", "n1~n3", "n3~n1", "a1~n1", kind="latency")
-    (band,) = bands(line, toxics(line))
+    (band,) = bands(line, toxic_bursts(line))
     assert (band.sides, band.cut) == ((), False)
 
 
@@ -301,7 +301,7 @@ def _simulated(*faults: tuple[str, str, dict[str, Any]]) -> list[Band]:
     for number, (kind, target, _) in enumerate(faults):
         made.at(10 + number, "client", "heal", id=f"{number}", kind=kind, target=target)
     line = made.line()
-    return bands(line, toxics(line))
+    return bands(line, toxic_bursts(line))
 
 
 def _both_ways(node: str, *others: str) -> dict[str, Any]:

@@ -35,7 +35,7 @@ class CgroupError(Exception):
     """A cgroup hierarchy is unusable."""
 
 
-class TreeTaken(Exception):
+class TreeLocked(Exception):
     """Another sandboxer has locked the node's cgroup tree. Trying another backend would not help."""
 
 
@@ -46,7 +46,7 @@ class Limits:
     cpu_millicores: int
     memory_bytes: int
     pids: int
-    cpu_booked_millicores: int = 0
+    cpu_request_millicores: int = 0
     """Not a limit. It determines the cgroup's CPU share under contention."""
 
     @property
@@ -57,14 +57,14 @@ class Limits:
     @property
     def weight(self) -> int:
         """The ``cpu.weight`` for the CPU request. One CPU maps to 100, the kernel's default."""
-        return min(max(self.cpu_booked_millicores // 10, 1), WEIGHT_MAX)
+        return min(max(self.cpu_request_millicores // 10, 1), WEIGHT_MAX)
 
 
-class Backend(ABC):
+class CgroupBackend(ABC):
     """Manage one node's cgroups. Cgroup names are single path components."""
 
     kind: str
-    confines = True
+    enforces_limits = True
     """Whether the kernel enforces membership and memory limits."""
 
     @abstractmethod
@@ -132,16 +132,16 @@ class Backend(ABC):
         """Return the cgroup's main directory, for display."""
 
     @abstractmethod
-    def home(self) -> str:
+    def tree_path(self) -> str:
         """Return the tree's directory, which stores the node's lease."""
 
-    def keep_lease(self, lease: bytes) -> None:
+    def save_lease(self, lease: bytes) -> None:
         """Save the node's lease as an extended attribute of the tree. Raises OSError."""
-        set_attribute(self.home(), LEASE_ATTRIBUTES, lease)
+        set_attribute(self.tree_path(), LEASE_ATTRIBUTES, lease)
 
-    def kept_lease(self) -> bytes | None:
+    def load_lease(self) -> bytes | None:
         """Return the lease saved by `save_lease`, or None."""
-        return get_attribute(self.home(), LEASE_ATTRIBUTES)
+        return get_attribute(self.tree_path(), LEASE_ATTRIBUTES)
 
 
 def write(path: str, value: str) -> None:
@@ -180,7 +180,7 @@ def make_tree(path: str) -> None:
         os.mkdir(path)
 
 
-def hold_tree(path: str) -> None:
+def lock_tree(path: str) -> None:
     """Lock the node's tree until this process exits, because a sandboxer adopts every cgroup in its tree.
 
     Raises:
@@ -189,13 +189,13 @@ def hold_tree(path: str) -> None:
     fd = os.open(f"{path}/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)  # closing any fd of this file would drop the lock
     if not linux.lock(fd, LOCK_WAIT_S) or not os.path.isdir(path):  # a clean shutdown removes the tree
         os.close(fd)
-        raise TreeTaken(
+        raise TreeLocked(
             f"a sandboxer with another data directory manages {path}: give each agent"
             " its own node ID, or stop that agent and its sandboxer first"
         )
 
 
-def bound_tree(memory_limit: str) -> None:
+def limit_tree_memory(memory_limit: str) -> None:
     """Limit the total memory of all workloads, so that the OOM killer hits a workload before the system."""
     with contextlib.suppress(OSError):  # usage is already above the limit; the next sandboxer retries
         total = linux.memory_bytes()
@@ -273,7 +273,7 @@ def subdirectories(path: str) -> list[str]:
         return []
 
 
-def kill_members(backend: Backend, name: str) -> int:
+def kill_members(backend: CgroupBackend, name: str) -> int:
     """SIGKILL the cgroup's current members and return how many were signalled.
 
     Membership is checked again after the pidfds are opened, so a reused PID is never killed.
@@ -282,11 +282,11 @@ def kill_members(backend: Backend, name: str) -> int:
     for pid in backend.members(name):
         with contextlib.suppress(OSError):
             opened[pid] = os.pidfd_open(pid)
-    still = frozenset(backend.members(name))
+    current = frozenset(backend.members(name))
     killed = 0
     for pid, pidfd in opened.items():
         with contextlib.suppress(ProcessLookupError):
-            if pid in still:
+            if pid in current:
                 signal.pidfd_send_signal(pidfd, signal.SIGKILL)
                 killed += 1
         os.close(pidfd)

@@ -7,14 +7,14 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from agents.sandboxer.cgroups.base import Backend, CgroupError
-from agents.sandboxer.cgroups.fake import Fake
+from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError
+from agents.sandboxer.cgroups.fake import NoCgroups
 from agents.sandboxer.cgroups.hybrid import Hybrid
 from agents.sandboxer.cgroups.v1 import CONTROLLERS, V1
 from agents.sandboxer.cgroups.v2 import V2
 
 KINDS: Final = ("auto", "v1", "hybrid", "v2", "none")
-FAKE_DIRECTORY: Final = "groups"
+FALLBACK_DIRECTORY: Final = "groups"
 _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
@@ -56,7 +56,7 @@ def read_mounts() -> Mounts:
         return parse_mounts(file.read())
 
 
-def choose(kind: str, tree: str, directory: str) -> tuple[Backend, str]:
+def choose(kind: str, tree: str, directory: str) -> tuple[CgroupBackend, str]:
     """Prepare a backend of `kind`, or the best working one for "auto".
 
     Returns:
@@ -66,7 +66,7 @@ def choose(kind: str, tree: str, directory: str) -> tuple[Backend, str]:
         CgroupError: An explicitly requested kind is unusable.
     """
     mounts = read_mounts()
-    refused: list[str] = []
+    errors: list[str] = []
     for name in ("v2", "hybrid", "v1") if kind == "auto" else (kind,):
         if name == "none":
             break
@@ -76,15 +76,15 @@ def choose(kind: str, tree: str, directory: str) -> tuple[Backend, str]:
         except CgroupError as error:
             if kind != "auto":
                 raise
-            refused.append(f"{name}: {error}")
+            errors.append(f"{name}: {error}")
         else:
             return backend, ""
-    fake = Fake(os.path.join(directory, FAKE_DIRECTORY))
-    fake.prepare()
-    return fake, "; ".join(refused) or "cgroups are turned off by configuration"
+    fallback = NoCgroups(os.path.join(directory, FALLBACK_DIRECTORY))
+    fallback.prepare()
+    return fallback, "; ".join(errors) or "cgroups are turned off by configuration"
 
 
-def _make(name: str, mounts: Mounts, tree: str) -> Backend:
+def _make(name: str, mounts: Mounts, tree: str) -> CgroupBackend:
     if name in ("v2", "hybrid") and not mounts.v2:
         raise CgroupError("no v2 hierarchy is mounted")
     if name == "v2":

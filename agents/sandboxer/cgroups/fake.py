@@ -7,10 +7,10 @@ import shutil
 
 from agents.sandboxer import linux
 from agents.sandboxer.cgroups import base
-from agents.sandboxer.cgroups.base import Backend, Limits
+from agents.sandboxer.cgroups.base import CgroupBackend, Limits
 
 
-class Fake(Backend):
+class NoCgroups(CgroupBackend):
     """Fallback backend for when cgroups are unavailable, for example without root. It enforces no limits.
 
     Plain directories under `directory` stand in for cgroups, and process sessions for membership. A process that calls
@@ -18,7 +18,7 @@ class Fake(Backend):
     """
 
     kind = "no cgroups"
-    confines = False
+    enforces_limits = False
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -44,10 +44,10 @@ class Fake(Backend):
 
     def write_identity(self, name: str, identity: bytes) -> None:
         """See `Backend.write_identity`."""
-        aside = f"{self.path(name)}/identity.new"
-        with open(aside, "wb") as file:
+        temporary = f"{self.path(name)}/identity.new"
+        with open(temporary, "wb") as file:
             file.write(identity)
-        os.rename(aside, f"{self.path(name)}/identity")
+        os.rename(temporary, f"{self.path(name)}/identity")
 
     def names(self) -> list[str]:
         """See `Backend.names`."""
@@ -120,19 +120,19 @@ class Fake(Backend):
         """See `Backend.path`."""
         return f"{self._directory}/{name}"
 
-    def home(self) -> str:
+    def tree_path(self) -> str:
         """See `Backend.home`."""
         return self._directory
 
-    def keep_lease(self, lease: bytes) -> None:
+    def save_lease(self, lease: bytes) -> None:
         """Save the lease in a file, because not every file system supports extended attributes."""
-        aside = f"{self._directory}/lease.new"
-        with open(aside, "wb") as file:
+        temporary = f"{self._directory}/lease.new"
+        with open(temporary, "wb") as file:
             file.write(lease)
-        os.rename(aside, f"{self._directory}/lease")
+        os.rename(temporary, f"{self._directory}/lease")
 
-    def kept_lease(self) -> bytes | None:
-        """See `Backend.kept_lease`."""
+    def load_lease(self) -> bytes | None:
+        """See `Backend.load_lease`."""
         with contextlib.suppress(OSError), open(f"{self._directory}/lease", "rb") as file:
             return file.read()
         return None

@@ -15,7 +15,7 @@ class Hybrid(V1):
     def __init__(self, mounts: dict[str, str], unified: str, tree: str) -> None:
         super().__init__(mounts, tree)
         self._unified = os.path.join(unified, tree)
-        self._distinct = [*self._distinct, self._unified]
+        self._other_trees = [*self._other_trees, self._unified]
 
     def prepare(self) -> None:
         """See `Backend.prepare`."""

@@ -12,7 +12,7 @@ import time
 from typing import Final
 
 from agents.sandboxer.cgroups import base
-from agents.sandboxer.cgroups.base import Backend, CgroupError, Limits
+from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
 
 CONTROLLERS: Final = ("pids", "memory", "cpu", "cpuacct", "freezer")
 FREEZE_NS_MAX: Final = 200_000_000
@@ -21,7 +21,7 @@ SHARES: Final = 1024
 """The kernel's default ``cpu.shares``, used here for a request of one CPU."""
 
 
-class V1(Backend):
+class V1(CgroupBackend):
     """The cgroup v1 backend. `mounts` maps each controller to its mount point."""
 
     kind = "cgroup-v1"
@@ -31,15 +31,15 @@ class V1(Backend):
         if missing:
             raise CgroupError(f"no v1 hierarchy of {', '.join(missing)}")
         self._trees = {controller: os.path.join(mounts[controller], tree) for controller in CONTROLLERS}
-        self._distinct = sorted(set(self._trees.values()) - {self._trees["pids"]})
+        self._other_trees = sorted(set(self._trees.values()) - {self._trees["pids"]})
 
     def prepare(self) -> None:
         """See `Backend.prepare`."""
         try:
-            for tree in (self._trees["pids"], *self._distinct):
+            for tree in (self._trees["pids"], *self._other_trees):
                 base.make_tree(tree)
-            base.hold_tree(self._trees["pids"])
-            base.bound_tree(f"{self._trees['memory']}/memory.limit_in_bytes")
+            base.lock_tree(self._trees["pids"])
+            base.limit_tree_memory(f"{self._trees['memory']}/memory.limit_in_bytes")
             self._sweep()
             base.remove_directories(self._dir("pids", PROBE))
             self.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
@@ -53,20 +53,20 @@ class V1(Backend):
     def create(self, name: str, limits: Limits, identity: bytes) -> None:
         """See `Backend.create`."""
         try:
-            for tree in (self._trees["pids"], *self._distinct):
+            for tree in (self._trees["pids"], *self._other_trees):
                 os.mkdir(f"{tree}/{name}")
             base.set_identity(self._dir("pids", name), identity)
-            self._limit(name, limits)
+            self._set_limits(name, limits)
         except OSError:
             self.remove(name)
             raise
 
-    def _limit(self, name: str, limits: Limits) -> None:
+    def _set_limits(self, name: str, limits: Limits) -> None:
         cpu, memory = self._dir("cpu", name), self._dir("memory", name)
         if limits.cpu_millicores:
             base.write(f"{cpu}/cpu.cfs_period_us", str(base.PERIOD_US))
             base.write(f"{cpu}/cpu.cfs_quota_us", str(limits.quota_us))
-        if limits.cpu_booked_millicores:
+        if limits.cpu_request_millicores:
             base.write(f"{cpu}/cpu.shares", str(limits.weight * SHARES // 100))
         if limits.memory_bytes:
             base.write(f"{memory}/memory.limit_in_bytes", str(limits.memory_bytes))
@@ -79,7 +79,7 @@ class V1(Backend):
 
     def join_fds(self, name: str) -> list[int]:
         """See `Backend.join_fds`."""
-        files = [f"{tree}/{name}/cgroup.procs" for tree in (self._trees["pids"], *self._distinct)]
+        files = [f"{tree}/{name}/cgroup.procs" for tree in (self._trees["pids"], *self._other_trees)]
         return _open_all(files)
 
     def identity(self, name: str) -> bytes | None:
@@ -97,7 +97,7 @@ class V1(Backend):
     def members(self, name: str) -> list[int]:
         """Return the members across all hierarchies, because a process may have joined only some."""
         found: set[int] = set()
-        for tree in (self._trees["pids"], *self._distinct):
+        for tree in (self._trees["pids"], *self._other_trees):
             found.update(base.processes(f"{tree}/{name}"))
         return sorted(found)
 
@@ -149,7 +149,7 @@ class V1(Backend):
 
     def remove(self, name: str) -> bool:
         """See `Backend.remove`."""
-        removed = [base.remove_directories(f"{tree}/{name}") for tree in self._distinct]
+        removed = [base.remove_directories(f"{tree}/{name}") for tree in self._other_trees]
         return all(removed) and base.remove_directories(self._dir("pids", name))
 
     def remove_tree(self) -> bool:
@@ -157,14 +157,14 @@ class V1(Backend):
         self._sweep()
         if self.names():
             return False
-        removed = [_rmdir(tree) for tree in (*self._distinct, self._trees["pids"])]
+        removed = [_rmdir(tree) for tree in (*self._other_trees, self._trees["pids"])]
         return all(removed)
 
     def path(self, name: str) -> str:
         """See `Backend.path`."""
         return self._dir("pids", name)
 
-    def home(self) -> str:
+    def tree_path(self) -> str:
         """See `Backend.home`."""
         return self._trees["pids"]
 
@@ -174,7 +174,7 @@ class V1(Backend):
     def _sweep(self) -> None:
         """Remove cgroups that a crash left in other hierarchies without a counterpart in ``pids``."""
         named = self.names()
-        for tree in self._distinct:
+        for tree in self._other_trees:
             for name in base.subdirectories(tree):
                 if name not in named:
                     base.remove_directories(f"{tree}/{name}")

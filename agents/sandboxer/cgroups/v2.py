@@ -11,13 +11,13 @@ import os
 from typing import Final
 
 from agents.sandboxer.cgroups import base
-from agents.sandboxer.cgroups.base import Backend, CgroupError, Limits
+from agents.sandboxer.cgroups.base import CgroupBackend, CgroupError, Limits
 
 CONTROLLERS: Final = ("cpu", "memory", "pids")
 PROBE: Final = "probe@0"
 
 
-class V2(Backend):
+class V2(CgroupBackend):
     """The cgroup v2 backend. `mount` is the cgroup2 mount point."""
 
     kind = "cgroup-v2"
@@ -28,15 +28,15 @@ class V2(Backend):
 
     def prepare(self) -> None:
         """See `Backend.prepare`."""
-        offered = _words(f"{self._mount}/cgroup.controllers")
-        missing = [controller for controller in CONTROLLERS if controller not in offered]
+        available = _words(f"{self._mount}/cgroup.controllers")
+        missing = [controller for controller in CONTROLLERS if controller not in available]
         if missing:
             raise CgroupError(f"the v2 hierarchy lacks {', '.join(missing)}")
         try:
             self._delegate()
             base.make_tree(self._tree)
-            base.hold_tree(self._tree)
-            base.bound_tree(f"{self._tree}/memory.max")
+            base.lock_tree(self._tree)
+            base.limit_tree_memory(f"{self._tree}/memory.max")
             _enable(self._tree)
             base.remove_directories(f"{self._tree}/{PROBE}")
             self.create(PROBE, Limits(500, 64 << 20, 16), b"{}")
@@ -68,7 +68,7 @@ class V2(Backend):
             base.set_identity(group, identity)
             if limits.cpu_millicores:
                 base.write(f"{group}/cpu.max", f"{limits.quota_us} {base.PERIOD_US}")
-            if limits.cpu_booked_millicores:
+            if limits.cpu_request_millicores:
                 base.write(f"{group}/cpu.weight", str(limits.weight))
             if limits.memory_bytes:
                 base.write(f"{group}/memory.max", str(limits.memory_bytes))
@@ -144,7 +144,7 @@ class V2(Backend):
         """See `Backend.path`."""
         return f"{self._tree}/{name}"
 
-    def home(self) -> str:
+    def tree_path(self) -> str:
         """See `Backend.home`."""
         return self._tree
 

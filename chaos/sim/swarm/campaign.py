@@ -9,20 +9,20 @@ import gc
 import time
 from collections.abc import Callable, Iterable
 
-from chaos.sim.swarm.interruption import Interruption, interruption
+from chaos.sim.swarm.interruption import Interruption, defer_interrupt
 from chaos.sim.swarm.kinds import Fault
 from chaos.sim.swarm.plan import Plan, draw_plan
-from chaos.sim.swarm.report import Compared, Report, Tally
-from chaos.sim.swarm.repro import Wanted
+from chaos.sim.swarm.report import DeterminismCheck, Report, ReportBuilder
+from chaos.sim.swarm.repro import RunOptions
 from chaos.sim.swarm.result import SeedResult
 from chaos.sim.swarm.shrink import shrink
 
 PROGRESS_S = 2.0
-Run = Callable[[Plan, bool], SeedResult]
+RunPlan = Callable[[Plan, bool], SeedResult]
 """Runs one plan. The flag requests the trace digest."""
-Again = Callable[[list[int]], dict[int, str]]
+Rerun = Callable[[list[int]], dict[int, str]]
 """Reruns seeds in another process and returns their trace digests."""
-Say = Callable[[str], None]
+Progress = Callable[[str], None]
 
 
 class Campaign:
@@ -36,80 +36,82 @@ class Campaign:
         fail_fast: Stop at the first failing seed.
     """
 
-    def __init__(self, run: Run, wanted: Wanted, *, say: Say, shrink_trials: int = 0, fail_fast: bool = False) -> None:
+    def __init__(
+        self, run: RunPlan, options: RunOptions, *, say: Progress, shrink_trials: int = 0, fail_fast: bool = False
+    ) -> None:
         self._run = run
-        self._wanted = wanted
+        self._options = options
         self._say = say
         self._trials = shrink_trials
         self._fail_fast = fail_fast
-        self._tally = Tally(lambda result: wanted.line(result.seed))
-        self._told = 0.0
+        self._tally = ReportBuilder(lambda result: options.repro_command(result.seed))
+        self._last_progress_s = 0.0
         self._interrupted = Interruption()
 
-    def carry_out(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Again | None = None) -> Report:
+    def run_seeds(self, seeds: Iterable[int], *, twice: Iterable[int] = (), again: Rerun | None = None) -> Report:
         """Run all seeds. Those in `twice` are also rerun by `again`, and their digests are compared."""
         start, sample = time.perf_counter(), frozenset(twice)
         compared = None
-        self._told = start
-        with interruption() as self._interrupted:
+        self._last_progress_s = start
+        with defer_interrupt() as self._interrupted:
             for seed in seeds:
                 result = self.run_seed(seed, digest=seed in sample)
-                self._tally.add(result, self._shrunk(result) if result.failed else "")
+                self._tally.add(result, self._shrink(result) if result.failed else "")
                 self._progress(start, result)
-                if self._interrupted.asked or (result.failed and self._fail_fast):
+                if self._interrupted.requested or (result.failed and self._fail_fast):
                     break
-            if again is not None and self._tally.digests and not self._interrupted.asked:
+            if again is not None and self._tally.digests and not self._interrupted.requested:
                 compared = self._compare(again)
-            interrupted = self._interrupted.asked
+            interrupted = self._interrupted.requested
         return self._tally.report(
             time.perf_counter() - start, compared=None if interrupted else compared, interrupted=interrupted
         )
 
     def run_seed(self, seed: int, *, digest: bool = False) -> SeedResult:
         """Run one seed with the garbage collector disabled."""
-        plan = self._wanted.applied(draw_plan(seed, self._wanted.transport))
-        return quietly(lambda: self._run(plan, digest))
+        plan = self._options.apply(draw_plan(seed, self._options.transport))
+        return without_gc(lambda: self._run(plan, digest))
 
-    def _compare(self, again: Again) -> Compared:
-        mine = self._tally.digests
-        theirs = again(sorted(mine))
-        return Compared(len(mine), tuple(seed for seed in sorted(mine) if theirs.get(seed) != mine[seed]))
+    def _compare(self, again: Rerun) -> DeterminismCheck:
+        first = self._tally.digests
+        second = again(sorted(first))
+        return DeterminismCheck(len(first), tuple(seed for seed in sorted(first) if second.get(seed) != first[seed]))
 
-    def _shrunk(self, result: SeedResult) -> str:
+    def _shrink(self, result: SeedResult) -> str:
         """Shrink the first failure and return the command that reproduces it, or "" if there is no smaller plan."""
         if self._trials <= 0 or self._tally.failures:
             return ""
-        plan = self._wanted.applied(draw_plan(result.seed, self._wanted.transport))
+        plan = self._options.apply(draw_plan(result.seed, self._options.transport))
         self._say(f"seed {result.seed} fails {result.failures[0].checker}; shrinking its {len(plan.faults)} faults")
         checker = result.failures[0].checker
-        found = shrink_plan(plan, lambda each: self._fails_alike(each, checker), self._trials)
-        smaller = Wanted(
-            breaks=self._wanted.breaks,
-            transport=self._wanted.transport,
-            faults=_numbers(draw_plan(result.seed, self._wanted.transport).faults, found.faults),
-            policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._wanted.policy,
+        found = shrink_plan(plan, lambda each: self._still_fails(each, checker), self._trials)
+        smaller = RunOptions(
+            breaks=self._options.breaks,
+            transport=self._options.transport,
+            faults=_fault_indexes(draw_plan(result.seed, self._options.transport).faults, found.faults),
+            policy=found.profile.policy if found.profile.policy != plan.profile.policy else self._options.policy,
         )
-        return smaller.line(result.seed) if found != plan else ""
+        return smaller.repro_command(result.seed) if found != plan else ""
 
-    def _fails_alike(self, plan: Plan, checker: str) -> bool:
+    def _still_fails(self, plan: Plan, checker: str) -> bool:
         """Return whether a plan still violates `checker`. Always False after Ctrl-C."""
-        if self._interrupted.asked:
+        if self._interrupted.requested:
             return False
-        return any(failure.checker == checker for failure in quietly(lambda: self._run(plan, False)).failures)
+        return any(failure.checker == checker for failure in without_gc(lambda: self._run(plan, False)).failures)
 
     def _progress(self, start: float, last: SeedResult) -> None:
         now = time.perf_counter()
         if last.failed:
             failure = last.failures[0]
             self._say(f"seed {last.seed} FAILS {failure.checker}: {failure.detail}")
-        if now - self._told >= PROGRESS_S:
-            self._told = now
+        if now - self._last_progress_s >= PROGRESS_S:
+            self._last_progress_s = now
             rate = self._tally.seeds / (now - start)
             failed = len(self._tally.failures)
             self._say(f"{self._tally.seeds} seeds, {failed} failing, {rate:.1f} seeds/s")
 
 
-def quietly(run: Callable[[], SeedResult]) -> SeedResult:
+def without_gc(run: Callable[[], SeedResult]) -> SeedResult:
     """Call `run` with the garbage collector disabled, so that finalisers cannot run in mid-simulation."""
     enabled = gc.isenabled()
     gc.disable()
@@ -128,7 +130,7 @@ def shrink_plan(plan: Plan, fails: Callable[[Plan], bool], trials_max: int) -> P
     return plain if plain != smaller and fails(plain) else smaller
 
 
-def _numbers(drawn: tuple[Fault, ...], kept: tuple[Fault, ...]) -> tuple[int, ...]:
+def _fault_indexes(drawn: tuple[Fault, ...], kept: tuple[Fault, ...]) -> tuple[int, ...]:
     """Return the indexes of the kept faults in the seed's original schedule."""
     numbers: list[int] = []
     for fault in kept:

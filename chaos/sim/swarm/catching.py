@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from chaos.breaks import BREAKS
-from chaos.breaks.zoo import Break
-from chaos.sim.swarm.campaign import Run, quietly
+from chaos.breaks import MUTATIONS
+from chaos.breaks.zoo import Mutation
+from chaos.sim.swarm.campaign import RunPlan, without_gc
 from chaos.sim.swarm.plan import draw_plan
 from chaos.sim.swarm.result import SeedResult
 
@@ -21,11 +21,11 @@ STARTS: Final = (0, 1_000, 2_000, 3_000, 4_000)
 _ROW: Final = re.compile(r"^\| `([a-z-]+)` \|.*$", re.MULTILINE)
 SEEDS_MAX: Final = 500
 
-Runner = Callable[[Sequence[str]], AbstractContextManager[Run]]
+Runner = Callable[[Sequence[str]], AbstractContextManager[RunPlan]]
 """Returns a function that runs plans with the named mutations applied."""
 
 
-class Hunt(Struct, frozen=True):
+class Detection(Struct, frozen=True):
     """The result of one campaign against one mutation.
 
     Attributes:
@@ -43,26 +43,28 @@ class Hunt(Struct, frozen=True):
     clean: bool | None = None
 
 
-class Catch(Struct, frozen=True):
+class MutationScore(Struct, frozen=True):
     """The results of all campaigns against one mutation."""
 
     name: str
     checker: str
     lesson: str
-    hunts: tuple[Hunt, ...]
+    hunts: tuple[Detection, ...]
 
     @property
     def caught(self) -> bool:
         """Whether every campaign caught the mutation with the expected checker, in a seed that otherwise passes."""
-        return all(hunt.seed is not None and hunt.clean is not False for hunt in self.hunts)
+        return all(
+            run_until_caught.seed is not None and run_until_caught.clean is not False for run_until_caught in self.hunts
+        )
 
     @property
     def seeds_median(self) -> int:
         """The median number of seeds needed to catch the mutation."""
-        return int(median([hunt.seeds for hunt in self.hunts]))
+        return int(median([run_until_caught.seeds for run_until_caught in self.hunts]))
 
 
-def hunt(each: Break, start: int, runner: Runner, seeds_max: int) -> Hunt:
+def run_until_caught(each: Mutation, start: int, runner: Runner, seeds_max: int) -> Detection:
     """Run seeds from `start` until the mutation is caught, then rerun that seed without the mutation."""
     found: SeedResult | None = None
     with runner((each.name,)) as run:
@@ -72,39 +74,39 @@ def hunt(each: Break, start: int, runner: Runner, seeds_max: int) -> Hunt:
                 found = result
                 break
     if found is None:
-        return Hunt(start, None, seeds_max)
+        return Detection(start, None, seeds_max)
     with runner(()) as run:
         clean = not _run(run, found.seed).failed
     also = tuple(sorted({name for name in _violated(found) if name != each.checker}))
-    return Hunt(start, found.seed, found.seed - start + 1, also, clean)
+    return Detection(start, found.seed, found.seed - start + 1, also, clean)
 
 
-def _run(run: Run, seed: int) -> SeedResult:
+def _run(run: RunPlan, seed: int) -> SeedResult:
     plan = draw_plan(seed, None)
-    return quietly(lambda: run(plan, False))
+    return without_gc(lambda: run(plan, False))
 
 
 def _violated(result: SeedResult) -> list[str]:
     return [failure.checker for failure in result.failures]
 
 
-def catch(
+def score_mutations(
     names: Iterable[str], runner: Runner, say: Callable[[str], None], starts: Sequence[int] = STARTS
-) -> list[Catch]:
+) -> list[MutationScore]:
     """Measure each of the named mutations."""
     found = []
     for name in names:
-        each = BREAKS[name]
-        hunts = tuple([hunt(each, start, runner, SEEDS_MAX) for start in starts])
-        found.append(Catch(name, each.checker, each.lesson, hunts))
+        each = MUTATIONS[name]
+        hunts = tuple([run_until_caught(each, start, runner, SEEDS_MAX) for start in starts])
+        found.append(MutationScore(name, each.checker, each.lesson, hunts))
         say(f"{name}: {', '.join([str(each.seeds) if each.seed is not None else 'never' for each in hunts])} seeds")
     return found
 
 
-def markdown(catches: Sequence[Catch], before: str = "") -> str:
+def markdown(scores: Sequence[MutationScore], before: str = "") -> str:
     """Render the table for the documentation, keeping the rows in `before` for mutations that were not measured."""
-    rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in BREAKS}
-    for each in catches:
+    rows = {found[1]: found[0] for found in _ROW.finditer(before) if found[1] in MUTATIONS}
+    for each in scores:
         seeds = str(each.seeds_median) if each.caught else "not always caught"
         rows[each.name] = f"| `{each.name}` | {each.lesson} | `{each.checker}` | {seeds} | {len(each.hunts)} |"
     head = [

@@ -12,9 +12,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from chaos.scenario.backend import Api, Emitter, NotSent, Unanswered
+from chaos.scenario.backend import Api, Emitter, NotSent, NoResponse
 from chaos.sim.swarm.load import CLIENT_TIMEOUT_MS, Call
-from chaos.sim.swarm.names import job_of
+from chaos.sim.swarm.names import qualified_name
 from chaos.sim.swarm.profile import EVICTING_TAINT, SPECIAL_TAINT
 
 RETRY_S: Final = 0.5
@@ -24,7 +24,7 @@ ATTEMPTS_MAX: Final = 4
 PROMOTED: Final = 2
 """The job version that a `promote` call promotes: the second submission."""
 
-Told = tuple[str, dict[str, Any], str]
+Outcome = tuple[str, dict[str, Any], str]
 """(phase, value, error code) of one attempt."""
 
 
@@ -43,9 +43,9 @@ class Clients:
         self._trace = trace
         self.acknowledged: dict[str, tuple[str, str, int]] = {}
         self.unknown: dict[str, Call] = {}
-        self.asked = 0
-        self._orders: dict[str, list[tuple[int, Call]]] = {}
-        self._doubtful: dict[str, None] = {}
+        self.attempts = 0
+        self._node_operations: dict[str, list[tuple[int, Call]]] = {}
+        self._uncertain_nodes: dict[str, None] = {}
         """Nodes with an operator request of unknown outcome."""
 
     async def run(self) -> None:
@@ -55,15 +55,15 @@ class Clients:
         async with asyncio.TaskGroup() as group:
             for call in self._calls:
                 await asyncio.sleep(start + call.at_ms / 1000 - loop.time())
-                group.create_task(self.carry_out(call))
+                group.create_task(self.execute(call))
 
     async def resolve_unknown(self) -> int:
         """Retry every write with an unknown outcome. Return how many remain unknown."""
         for call in list(self.unknown.values()):
-            await self.carry_out(call)
+            await self.execute(call)
         return len(self.unknown)
 
-    def files(self) -> dict[str, dict[str, Any]]:
+    def job_files(self) -> dict[str, dict[str, Any]]:
         """Return the job file of each job whose last write was an acknowledged submit and that has no unknown
         writes.
         """
@@ -71,83 +71,85 @@ class Clients:
         last: dict[str, tuple[int, str]] = {}
         for request, (job, _, index) in self.acknowledged.items():
             last[job] = max(last.get(job, (0, "")), (index, request))
-        doubtful = {call.target for call in self.unknown.values()}
-        known = {job: calls[request] for job, (_, request) in last.items() if request in calls and job not in doubtful}
+        uncertain = {call.target for call in self.unknown.values()}
+        known = {job: calls[request] for job, (_, request) in last.items() if request in calls and job not in uncertain}
         return {job: call.job for job, call in known.items() if call.kind == "submit"}
 
-    def orders(self) -> dict[str, list[Call]]:
+    def node_operations(self) -> dict[str, list[Call]]:
         """Return the operator requests for each node in log order, omitting nodes with an unknown outcome."""
-        known = {node: sorted(orders, key=lambda order: order[0]) for node, orders in self._orders.items()}
-        return {node: [call for _, call in orders] for node, orders in known.items() if node not in self._doubtful}
+        known = {node: sorted(orders, key=lambda order: order[0]) for node, orders in self._node_operations.items()}
+        return {
+            node: [call for _, call in orders] for node, orders in known.items() if node not in self._uncertain_nodes
+        }
 
     async def probe(self, name: str) -> bool:
         """Submit a job with zero replicas, and return whether it was acknowledged."""
         job = {"name": name, "kind": "batch", "replicas": 0, "command": ["/bin/sim-run", "0", "0"]}
         call = Call(0, "submit", name, f"{name}.1", self._api.replicas[0], job)
-        return await self.carry_out(call)
+        return await self.execute(call)
 
-    async def carry_out(self, call: Call) -> bool:
+    async def execute(self, call: Call) -> bool:
         """Make one call, retrying on other replicas. Return whether it was acknowledged."""
         replicas = self._api.replicas
         first = replicas.index(call.replica)
         done = False
         for attempt in range(ATTEMPTS_MAX):
-            phase, again = await self._attempt(call, replicas[(first + attempt) % len(replicas)])
+            phase, retry = await self._attempt(call, replicas[(first + attempt) % len(replicas)])
             done = done or phase == "ok"
-            if not again and not (call.twice and attempt == 0):
+            if not retry and not (call.twice and attempt == 0):
                 break
             await asyncio.sleep(RETRY_S)
         return done
 
     async def _attempt(self, call: Call, replica: str) -> tuple[str, bool]:
         """Make one attempt and return (phase, whether to retry)."""
-        self.asked += 1
+        self.attempts += 1
         write = call.kind in ("submit", "stop")
         key = key_of(call)
-        does = "read" if call.kind == "list" else call.kind
-        common = {"id": call.request, "client": f"client-{call.request}", "op": does, "key": key}
+        operation = "read" if call.kind == "list" else call.kind
+        common = {"id": call.request, "client": f"client-{call.request}", "op": operation, "key": key}
         value: dict[str, Any] = {} if call.expected is None else {"expected": call.expected}
         self._trace.emit("op", ph="invoke", value=value, replica=replica, **common)
-        phase, value, code = await self._told(call, replica)
+        phase, value, code = await self._send(call, replica)
         self._trace.emit("op", ph=phase, value=value, code=code, replica=replica, **common)
         if write:
-            self._remember(call, phase, value)
+            self._record_write(call, phase, value)
         elif key == f"node/{call.target}":
-            self._remember_order(call, phase, value)
-        return phase, phase == "info" or (phase == "fail" and code in AGAIN)
+            self._record_node_operation(call, phase, value)
+        return phase, phase == "info" or (phase == "fail" and code in RETRYABLE_CODES)
 
-    def _remember(self, call: Call, phase: str, value: dict[str, Any]) -> None:
+    def _record_write(self, call: Call, phase: str, value: dict[str, Any]) -> None:
         if phase == "ok":
             self.acknowledged[call.request] = (call.target, call.kind, value["index"])
             self.unknown.pop(call.request, None)
         elif phase == "info" and call.request not in self.acknowledged:
             self.unknown[call.request] = call  # stays unknown even if a later attempt is rejected
 
-    def _remember_order(self, call: Call, phase: str, value: dict[str, Any]) -> None:
+    def _record_node_operation(self, call: Call, phase: str, value: dict[str, Any]) -> None:
         if phase == "info":
-            self._doubtful[call.target] = None
+            self._uncertain_nodes[call.target] = None
         elif phase == "ok":
-            self._orders.setdefault(call.target, []).append((value["index"], call))
+            self._node_operations.setdefault(call.target, []).append((value["index"], call))
 
-    async def _told(self, call: Call, replica: str) -> Told:
+    async def _send(self, call: Call, replica: str) -> Outcome:
         path, body = request_of(call)
         try:
-            answer = await self._api.ask(replica, path, body=body, timeout_s=CLIENT_TIMEOUT_MS / 1000)
+            response = await self._api.request(replica, path, body=body, timeout_s=CLIENT_TIMEOUT_MS / 1000)
         except NotSent:
             return "fail", {}, "unreachable"
-        except Unanswered as error:
+        except NoResponse as error:
             return "info", {}, error.code
-        return told(call, answer.status, answer.document)
+        return classify_response(call, response.status, response.document)
 
 
-AGAIN: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
+RETRYABLE_CODES: Final = ("unreachable", "no-quorum", "no-leader", "overloaded", "not-leader", "disk-full", "not-ready")
 """Error codes that mean the call was not applied and can be retried."""
 
 
 def key_of(call: Call) -> str:
     """Return the key under which a call appears in the history."""
     if call.kind in ("submit", "stop", "promote", "read", "list"):
-        return job_of(call.target)
+        return qualified_name(call.target)
     if call.kind == "transfer-leader":
         return "members"
     about = {"quota": "namespace", "unquota": "namespace", "overcommit": "pool", "reset-overcommit": "pool"}
@@ -161,11 +163,11 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
             condition = {} if call.expected is None else {"expected_version": call.expected}
             return "/v1/jobs", {"job": call.job, "request_id": call.request, **condition}
         case "stop":
-            return f"/v1/jobs/{job_of(call.target)}/stop", {"request_id": call.request}
+            return f"/v1/jobs/{qualified_name(call.target)}/stop", {"request_id": call.request}
         case "promote":
-            return f"/v1/jobs/{job_of(call.target)}/promote", {"version": PROMOTED}
+            return f"/v1/jobs/{qualified_name(call.target)}/promote", {"version": PROMOTED}
         case "read":
-            return f"/v1/jobs/{job_of(call.target)}", None
+            return f"/v1/jobs/{qualified_name(call.target)}", None
         case "list":
             return "/v1/jobs", None
         case "quota":
@@ -190,12 +192,12 @@ def request_of(call: Call) -> tuple[str, dict[str, Any] | None]:
     return f"/v1/nodes/{call.target}/{call.kind}", {}
 
 
-def told(call: Call, status: int, document: Any) -> Told:
+def classify_response(call: Call, status: int, document: Any) -> Outcome:
     """Classify a response as `ok`, `fail` or `info`."""
     if not isinstance(document, dict):
         return "info", {}, "not-understood"
     if status == 200 and call.kind == "list":
-        found = (each for each in document["jobs"] if each["job"] == job_of(call.target))
+        found = (each for each in document["jobs"] if each["job"] == qualified_name(call.target))
         return "ok", {"version": next(found, {"version": 0})["version"]}, ""
     if status in (200, 201):
         version = {"version": document.get("version", 0)}

@@ -20,7 +20,7 @@ from cluster.settings import (
 from scheduler.model import NO_GPUS, Gpus
 from scheduler.taints import parse_taint
 
-LINKS_PORT: Final = 7100
+PEER_PORT: Final = 7100
 API_PORT: Final = 7200
 LINK_TOKEN: Final = "simulated-link-token"  # noqa: S105  not a real secret
 API_TOKEN: Final = "simulated-api-token"  # noqa: S105
@@ -33,9 +33,9 @@ PROPOSAL_TIMEOUT_MS: Final = 3_000
 USAGE_MS: Final = 5_000
 
 
-def links_address(name: str) -> str:
+def peer_address(name: str) -> str:
     """Return the address at which peers and agents reach a replica."""
-    return f"{name}:{LINKS_PORT}"
+    return f"{name}:{PEER_PORT}"
 
 
 def api_address(name: str) -> str:
@@ -45,16 +45,16 @@ def api_address(name: str) -> str:
 
 def replica_config(profile: Profile, name: str) -> Config:
     """Return a replica's configuration. A replica that is not in the profile joins the existing cluster."""
-    raft, lease, founders = profile.raft, profile.lease, profile.replica_names
+    raft, lease, initial_members = profile.raft, profile.lease, profile.replica_names
     return Config(
         cluster=ClusterSection(name="sim"),
         replica=ReplicaSection(
             id=name,
             data_dir=DATA,
-            listen_links=links_address(name),
+            listen_links=peer_address(name),
             listen_api=api_address(name),
-            peers={each: links_address(each) for each in dict.fromkeys((*founders, name))},
-            join=() if name in founders else (api_address(founders[0]),),
+            peers={each: peer_address(each) for each in dict.fromkeys((*initial_members, name))},
+            join=() if name in initial_members else (api_address(initial_members[0]),),
             api_peers={each: api_address(each) for each in profile.replica_names},
         ),
         raft=RaftSection(
@@ -80,13 +80,13 @@ def agent_settings(profile: Profile, name: str) -> AgentSettings:
     """Return an agent's settings. The replica list is rotated so that agents connect to different replicas."""
     number = profile.agent_names.index(name)
     node = profile.nodes[number]
-    turn = number % len(profile.replica_names)
-    order = (*profile.replica_names[turn:], *profile.replica_names[:turn])
+    offset = number % len(profile.replica_names)
+    order = (*profile.replica_names[offset:], *profile.replica_names[:offset])
     return AgentSettings(
         node=name,
         directory=Path(DATA),
         cluster="sim",
-        replicas=tuple(links_address(each) for each in order),
+        replicas=tuple(peer_address(each) for each in order),
         token=LINK_TOKEN,
         address=name,
         pool=node.pool,

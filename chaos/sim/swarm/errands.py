@@ -38,24 +38,24 @@ class BackupRequest(Struct, frozen=True):
 
 def draw_node_loss(profile: Profile) -> NodeLoss | None:
     """Maybe pick a node to lose. The first node is spared, so that unconstrained jobs can always be placed."""
-    dice = stream(profile.seed, "node-loss")
-    if dice.randrange(100) >= NODE_LOSS_PERCENT:
+    rng = stream(profile.seed, "node-loss")
+    if rng.randrange(100) >= NODE_LOSS_PERCENT:
         return None
-    node, at_ms = dice.choice(profile.agent_names[1:]), dice.randint(4_000, profile.safety_ms - 2_000)
-    return NodeLoss(node, at_ms, dice.random() < 0.5)
+    node, at_ms = rng.choice(profile.agent_names[1:]), rng.randint(4_000, profile.safety_ms - 2_000)
+    return NodeLoss(node, at_ms, rng.random() < 0.5)
 
 
 def draw_watch(profile: Profile) -> Watch | None:
     """Maybe add an event watcher. Requires the direct transport."""
-    dice = stream(profile.seed, "follower")
-    if dice.randrange(100) >= WATCH_PERCENT or profile.transport != "direct":
+    rng = stream(profile.seed, "follower")
+    if rng.randrange(100) >= WATCH_PERCENT or profile.transport != "direct":
         return None
-    return Watch(dice.randint(1_000, profile.safety_ms // 2), dice.choice(profile.replica_names))
+    return Watch(rng.randint(1_000, profile.safety_ms // 2), rng.choice(profile.replica_names))
 
 
 def draw_backup(profile: Profile) -> BackupRequest | None:
     """Maybe add a backup. Requires the direct transport."""
-    dice = stream(profile.seed, "backup")
-    if dice.randrange(100) >= BACKUP_PERCENT or profile.transport != "direct":
+    rng = stream(profile.seed, "backup")
+    if rng.randrange(100) >= BACKUP_PERCENT or profile.transport != "direct":
         return None
-    return BackupRequest(dice.randint(profile.safety_ms // 3, profile.safety_ms), dice.choice(profile.replica_names))
+    return BackupRequest(rng.randint(profile.safety_ms // 3, profile.safety_ms), rng.choice(profile.replica_names))

@@ -7,40 +7,40 @@ from collections.abc import Coroutine
 from itertools import cycle
 from typing import Any, Final, Protocol
 
-from chaos.scenario.backend import Api, NotSent, Unanswered
-from chaos.sim.swarm.configs import links_address
+from chaos.scenario.backend import Api, NotSent, NoResponse
+from chaos.sim.swarm.configs import peer_address
 
-ASK_S: Final = 3.0
-PAUSE_S: Final = 0.25
+MEMBERSHIP_TIMEOUT_S: Final = 3.0
+MEMBERSHIP_RETRY_S: Final = 0.25
 
 
-class Machines(Protocol):
+class ElasticMachines(Protocol):
     """A cluster to which machines can be added."""
 
-    def arrive(self, name: str) -> None:
+    def add_replica(self, name: str) -> None:
         """Start a replica on a new machine."""
         ...
 
-    def depart(self, name: str) -> None:
+    def retire(self, name: str) -> None:
         """Power a machine off permanently."""
         ...
 
 
-class Guests:
+class MembershipWorkload:
     """Add and remove extra replicas, one membership change at a time."""
 
-    def __init__(self, api: Api, machines: Machines) -> None:
+    def __init__(self, api: Api, machines: ElasticMachines) -> None:
         self._api = api
         self._machines = machines
         self._last: asyncio.Task[None] | None = None
 
-    def come(self, name: str, *, observes: bool = False) -> None:
+    def add(self, name: str, *, learner: bool = False) -> None:
         """Queue adding `name` to the cluster. With `learner`, it never becomes a voter."""
-        self._next(self._join(name, observes))
+        self._enqueue(self._join(name, learner))
 
-    def go(self, name: str) -> None:
+    def remove(self, name: str) -> None:
         """Queue removing `name`. It keeps running until the removal succeeds."""
-        self._next(self._leave(name))
+        self._enqueue(self._leave(name))
 
     async def settled(self, within_s: float) -> bool:
         """Return whether all queued changes finished within this time."""
@@ -48,7 +48,7 @@ class Guests:
             await asyncio.wait([self._last], timeout=within_s)
         return self._last is None or self._last.done()
 
-    def _next(self, change: Coroutine[Any, Any, None]) -> None:
+    def _enqueue(self, change: Coroutine[Any, Any, None]) -> None:
         before = self._last
 
         async def after() -> None:
@@ -58,22 +58,22 @@ class Guests:
 
         self._last = asyncio.get_running_loop().create_task(after())
 
-    async def _join(self, name: str, observes: bool) -> None:
-        await self._ask("/v1/members", {"id": name, "address": links_address(name), "learner": observes})
-        self._machines.arrive(name)
+    async def _join(self, name: str, learner: bool) -> None:
+        await self._request("/v1/members", {"id": name, "address": peer_address(name), "learner": learner})
+        self._machines.add_replica(name)
 
     async def _leave(self, name: str) -> None:
-        await self._ask(f"/v1/members/{name}/remove", {})
-        self._machines.depart(name)
+        await self._request(f"/v1/members/{name}/remove", {})
+        self._machines.retire(name)
 
-    async def _ask(self, path: str, body: dict[str, Any]) -> None:
+    async def _request(self, path: str, body: dict[str, Any]) -> None:
         """Retry a request on each replica in turn. ``no-such-member`` means that an earlier removal succeeded."""
         for replica in cycle(self._api.replicas):
             try:
-                answer = await self._api.ask(replica, path, body=body, timeout_s=ASK_S)
-            except (NotSent, Unanswered):
-                await asyncio.sleep(PAUSE_S)
+                response = await self._api.request(replica, path, body=body, timeout_s=MEMBERSHIP_TIMEOUT_S)
+            except (NotSent, NoResponse):
+                await asyncio.sleep(MEMBERSHIP_RETRY_S)
                 continue
-            if answer.status == 200 or answer.document["code"] == "no-such-member":
+            if response.status == 200 or response.document["code"] == "no-such-member":
                 return
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(MEMBERSHIP_RETRY_S)

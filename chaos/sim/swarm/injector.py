@@ -12,22 +12,22 @@ from typing import Any, Final, Protocol
 
 from chaos.scenario.backend import Emitter
 from chaos.sim.links import CUT, US, Impairment
-from chaos.sim.swarm.guests import Guests
+from chaos.sim.swarm.guests import MembershipWorkload
 from chaos.sim.swarm.kinds import KINDS, Fault
-from chaos.sim.swarm.targets import Pair, links_of, links_told, resolved
+from chaos.sim.swarm.targets import Pair, links_of, link_names, resolve_roles
 
 RULE: Final = {"rule": "simulator"}
-LOOK_S: Final = 0.01
+LEADER_POLL_S: Final = 0.01
 """Interval for polling for a new leader."""
-CUT_OFF, GONE = 1_000, 2_000
+ISOLATE_OFFSET, POWER_OFFSET = 1_000, 2_000
 """Offsets added to a leader fault's number to identify its sub-faults: the isolation and the power loss."""
-HANDED_OVER_S: Final = 0.15
+TRANSFER_WAIT_S: Final = 0.15
 """How long ``interrupt-transfer`` waits for the transfer target to campaign."""
-MOMENT_S: Final = 0.000_2
+CAMPAIGN_POLL_S: Final = 0.000_2
 """Polling interval for that campaign. It is below the minimum latency of a vote request."""
 
 
-class Stage(Protocol):
+class FaultTarget(Protocol):
     """The cluster operations that faults need. Each takes effect immediately and is safe to repeat."""
 
     replicas: tuple[str, ...]
@@ -57,7 +57,7 @@ class Stage(Protocol):
         """SIGKILL a machine's replica or agent, or the named process. Does nothing if it is not running."""
         ...
 
-    def tear(self, name: str, step: int) -> None:
+    def crash_sandboxer_at(self, name: str, step: int) -> None:
         """Kill a node's sandboxer at its next crash point of this index."""
         ...
 
@@ -69,7 +69,7 @@ class Stage(Protocol):
         """Ask a node's agent to shut down gracefully."""
         ...
 
-    def equip(self, name: str, millicores: int) -> None:
+    def set_cpu_capacity(self, name: str, millicores: int) -> None:
         """Set the CPU capacity that the node's agent reports after its next start."""
         ...
 
@@ -93,7 +93,7 @@ class Stage(Protocol):
         """Erase a machine's disk. A replica must be powered off first. A node's agent and sandboxer are killed."""
         ...
 
-    def rot(self, name: str) -> bool:
+    def corrupt_log_of(self, name: str) -> bool:
         """Corrupt one synced byte of a powered-off replica's log. Return False if the log is too short."""
         ...
 
@@ -114,23 +114,23 @@ class Stage(Protocol):
         ...
 
 
-class Injector:
+class Nemesis:
     """Inject and heal faults.
 
     Attributes:
         fired: The number of faults injected so far.
     """
 
-    def __init__(self, stage: Stage, trace: Emitter, guests: Guests) -> None:
-        self._stage = stage
-        self._guests = guests
+    def __init__(self, cluster: FaultTarget, trace: Emitter, membership: MembershipWorkload) -> None:
+        self._cluster = cluster
+        self._membership = membership
         self._trace = trace
-        self._in_force: dict[int, Fault] = {}
+        self._active: dict[int, Fault] = {}
         self._down: dict[str, set[int]] = {}
-        self._still: dict[str, set[int]] = {}
+        self._paused: dict[str, set[int]] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         """Background tasks of faults that act repeatedly or wait for a condition."""
-        self._invited: tuple[str, ...] = ()
+        self._extra_replicas: tuple[str, ...] = ()
         """Replicas that this schedule adds at some point. Isolating a machine also cuts it off from them."""
         self.fired = 0
 
@@ -138,189 +138,193 @@ class Injector:
         """Run a fault schedule until its last fault has ended."""
         loop = asyncio.get_running_loop()
         start = loop.time()
-        self._invited = tuple(dict.fromkeys(fault.nodes[0] for fault in faults if fault.kind == "add-member"))
+        self._extra_replicas = tuple(dict.fromkeys(fault.nodes[0] for fault in faults if fault.kind == "add-member"))
         moments = [(fault.at_ms, 1, number) for number, fault in enumerate(faults)]
         moments += [(fault.at_ms + fault.for_ms, 0, number) for number, fault in enumerate(faults)]
         for at_ms, begins, number in sorted(moments):
             await asyncio.sleep(start + at_ms / 1000 - loop.time())
             if begins:
-                self.fire(number, faults[number])
+                self.inject(number, faults[number])
             else:
-                self.end(number)
+                self.heal(number)
 
-    def fire(self, number: int, fault: Fault) -> None:
+    def inject(self, number: int, fault: Fault) -> None:
         """Inject one fault."""
-        leader = self._stage.leader()
-        if leader not in self._stage.replicas:
+        leader = self._cluster.leader()
+        if leader not in self._cluster.replicas:
             leader = None  # a temporary member leads, and faults never target its machine
-        fault = resolved(fault, leader, self._stage.replicas)
-        self._in_force[number] = fault
+        fault = resolve_roles(fault, leader, self._cluster.replicas)
+        self._active[number] = fault
         if KINDS[fault.kind].group == "leaders":
-            work = self._succeed(number, fault) if fault.kind == "kill-successor" else self._abdicate(number, fault)
+            work = (
+                self._kill_successor(number, fault)
+                if fault.kind == "kill-successor"
+                else self._interrupt_transfer(number, fault)
+            )
             self._tasks[number] = asyncio.get_running_loop().create_task(work)
             return
         self.fired += 1
-        self._tell("fault", number, fault)
+        self._emit("fault", number, fault)
         if KINDS[fault.kind].group == "network":
-            self._break_links(number, fault)
+            self._inject_network_fault(number, fault)
         elif fault.kind == "add-member":
-            self._guests.come(fault.nodes[0], observes=bool(fault.amount))
+            self._membership.add(fault.nodes[0], learner=bool(fault.amount))
         else:
             for name in fault.nodes:
-                self._break(number, fault, name)
+                self._inject_machine_fault(number, fault, name)
 
-    def end(self, number: int) -> None:
+    def heal(self, number: int) -> None:
         """Heal one fault if it is active."""
-        fault = self._in_force.pop(number, None)
+        fault = self._active.pop(number, None)
         if fault is None:
             return
         if number in self._tasks:
             self._tasks.pop(number).cancel()
         if KINDS[fault.kind].group == "leaders":
-            self.end(CUT_OFF + number)
-            self.end(GONE + number)
+            self.heal(ISOLATE_OFFSET + number)
+            self.heal(POWER_OFFSET + number)
             return
         if KINDS[fault.kind].group == "network":
-            self._stage.heal(_name(number))
+            self._cluster.heal(_name(number))
         elif fault.kind == "add-member":
-            self._guests.go(fault.nodes[0])
+            self._membership.remove(fault.nodes[0])
         else:
             for name in fault.nodes:
-                self._mend(number, fault, name)
-        self._tell("heal", number, fault)
+                self._heal_machine_fault(number, fault, name)
+        self._emit("heal", number, fault)
 
-    def end_all(self, keep: Iterable[str] = ()) -> None:
+    def heal_all(self, keep: Iterable[str] = ()) -> None:
         """Heal all active faults, except those that affect only machines in `keep`."""
         kept = set(keep)
-        for number, fault in list(self._in_force.items()):
+        for number, fault in list(self._active.items()):
             if not fault.nodes or not kept.issuperset((*fault.nodes, *fault.others)):
-                self.end(number)
+                self.heal(number)
 
     # -- links --------------------------------------------------------------------------------
 
-    def _break_links(self, number: int, fault: Fault) -> None:
-        pairs, name = self._links_hit(fault), _name(number)
+    def _inject_network_fault(self, number: int, fault: Fault) -> None:
+        pairs, name = self._affected_links(fault), _name(number)
         match fault.kind:
             case "flap" | "reset":
                 work = self._flap(name, pairs, fault) if fault.kind == "flap" else self._reset(pairs, fault)
                 self._tasks[number] = asyncio.get_running_loop().create_task(work)
             case "refuse":
-                self._stage.impair(name, pairs, Impairment(refuse=True))
-                self._stage.reset(pairs)
+                self._cluster.impair(name, pairs, Impairment(refuse=True))
+                self._cluster.reset(pairs)
             case _:
-                self._stage.impair(name, pairs, impairment_of(fault))
+                self._cluster.impair(name, pairs, impairment_of(fault))
 
-    def _links_hit(self, fault: Fault) -> tuple[Pair, ...]:
-        return links_of(fault, (*self._stage.replicas, *self._invited), self._stage.agents)
+    def _affected_links(self, fault: Fault) -> tuple[Pair, ...]:
+        return links_of(fault, (*self._cluster.replicas, *self._extra_replicas), self._cluster.agents)
 
     async def _flap(self, name: str, pairs: Sequence[Pair], fault: Fault) -> None:
         while True:
-            self._stage.impair(name, pairs, CUT)
+            self._cluster.impair(name, pairs, CUT)
             await asyncio.sleep(fault.amount / 1000)
-            self._stage.heal(name)
+            self._cluster.heal(name)
             await asyncio.sleep(fault.amount / 1000)
 
     async def _reset(self, pairs: Sequence[Pair], fault: Fault) -> None:
         while True:
-            self._stage.reset(pairs)
+            self._cluster.reset(pairs)
             await asyncio.sleep(fault.amount / 1000)
 
     # -- leaders ------------------------------------------------------------------------------
 
-    async def _succeed(self, number: int, fault: Fault) -> None:
+    async def _kill_successor(self, number: int, fault: Fault) -> None:
         """Isolate the leader until a successor has led briefly, then reconnect it and cut the successor's power."""
-        self.fire(CUT_OFF + number, Fault("isolate", 0, 0, fault.nodes))
-        others = [name for name in self._stage.replicas if name not in fault.nodes]
-        while (heir := self._stage.leader()) not in others:  # noqa: ASYNC110  there is no event to await
-            await asyncio.sleep(LOOK_S)
+        self.inject(ISOLATE_OFFSET + number, Fault("isolate", 0, 0, fault.nodes))
+        others = [name for name in self._cluster.replicas if name not in fault.nodes]
+        while (successor := self._cluster.leader()) not in others:  # noqa: ASYNC110  there is no event to await
+            await asyncio.sleep(LEADER_POLL_S)
         await asyncio.sleep(fault.amount / 1000)
-        self.end(CUT_OFF + number)
-        self.fire(GONE + number, Fault("power", 0, 0, (heir,)))
+        self.heal(ISOLATE_OFFSET + number)
+        self.inject(POWER_OFFSET + number, Fault("power", 0, 0, (successor,)))
 
-    async def _abdicate(self, number: int, fault: Fault) -> None:
+    async def _interrupt_transfer(self, number: int, fault: Fault) -> None:
         """Isolate the leader as soon as its transfer target campaigns, or after a timeout."""
         loop = asyncio.get_running_loop()
-        ends_s = loop.time() + HANDED_OVER_S
-        while not self._stage.is_contested() and loop.time() < ends_s:  # noqa: ASYNC110  as above
-            await asyncio.sleep(MOMENT_S)
-        self.fire(CUT_OFF + number, Fault("isolate", 0, 0, fault.nodes))
+        ends_s = loop.time() + TRANSFER_WAIT_S
+        while not self._cluster.is_contested() and loop.time() < ends_s:  # noqa: ASYNC110  as above
+            await asyncio.sleep(CAMPAIGN_POLL_S)
+        self.inject(ISOLATE_OFFSET + number, Fault("isolate", 0, 0, fault.nodes))
 
     # -- machines -----------------------------------------------------------------------------
 
-    def _break(self, number: int, fault: Fault, name: str) -> None:
-        stage = self._stage
+    def _inject_machine_fault(self, number: int, fault: Fault, name: str) -> None:
+        cluster = self._cluster
         match fault.kind:
             case "kill" | "kill-agent":
                 self._down.setdefault(name, set()).add(number)
-                stage.crash(name)
+                cluster.crash(name)
             case "restart":
                 self._down.setdefault(name, set()).add(number)
-                stage.stop(name)
+                cluster.stop(name)
             case "kill-sandboxer":
-                stage.crash(name, "sandboxer")
+                cluster.crash(name, "sandboxer")
             case "kill-node" | "upgrade" | "wipe-agent":
                 self._down.setdefault(name, set()).add(number)
                 if fault.kind == "upgrade":
-                    stage.stop_agent(name)
-                    stage.equip(name, fault.amount)
+                    cluster.stop_agent(name)
+                    cluster.set_cpu_capacity(name, fault.amount)
                 elif fault.kind == "kill-node":
-                    stage.crash(name, "both")
+                    cluster.crash(name, "both")
                 else:
-                    stage.wipe(name)
+                    cluster.wipe(name)
             case "kill-sandboxer-midstep":
-                stage.tear(name, fault.amount)
+                cluster.crash_sandboxer_at(name, fault.amount)
             case "power" | "power-agent" | "power-all" | "wipe" | "bit-rot":
                 self._down.setdefault(name, set()).add(number)
-                stage.power_off(name)
+                cluster.power_off(name)
                 if fault.kind == "wipe":
-                    stage.wipe(name)
+                    cluster.wipe(name)
                 elif fault.kind == "bit-rot":
-                    stage.rot(name)
+                    cluster.corrupt_log_of(name)
             case "pause" | "stall":
-                self._still.setdefault(name, set()).add(number)
-                stage.pause(name)
+                self._paused.setdefault(name, set()).add(number)
+                cluster.pause(name)
             case "clock-step":
-                stage.step_clock(name, fault.amount)
+                cluster.step_clock(name, fault.amount)
             case "clock-drift":
-                stage.drift_clock(name, fault.amount)
+                cluster.drift_clock(name, fault.amount)
             case _:
-                stage.disk_fault(name, fault.kind, fault.amount)
+                cluster.disk_fault(name, fault.kind, fault.amount)
 
-    def _mend(self, number: int, fault: Fault, name: str) -> None:
-        stage = self._stage
+    def _heal_machine_fault(self, number: int, fault: Fault, name: str) -> None:
+        cluster = self._cluster
         match fault.kind:
             case "pause" | "stall":
-                reasons = self._still[name]
+                reasons = self._paused[name]
                 reasons.discard(number)
                 if not reasons:
-                    stage.resume(name)
+                    cluster.resume(name)
             case "clock-step":
-                stage.step_clock(name, -fault.amount)
+                cluster.step_clock(name, -fault.amount)
             case "clock-drift":
-                stage.drift_clock(name, None)
+                cluster.drift_clock(name, None)
             case "slow-disk" | "hung-disk" | "full-disk" | "failing-disk":
-                stage.disk_heal(name, fault.kind)
+                cluster.disk_heal(name, fault.kind)
         reasons = self._down.get(name, set())
         reasons.discard(number)
         if not reasons:
-            stage.boot(name)
+            cluster.boot(name)
 
-    def _tell(self, event: str, number: int, fault: Fault) -> None:
+    def _emit(self, event: str, number: int, fault: Fault) -> None:
         """Emit one trace event per affected machine, or a single event for a network fault."""
         args: dict[str, Any] = {"amount": fault.amount, "fault": fault.kind}
         if fault.others:
             args |= {"groups": [fault.nodes, fault.others]}
         hits_links = KINDS[fault.kind].group == "network"
         if hits_links and event == "fault":
-            args["links"] = links_told(self._links_hit(fault), self._stage.agents)
+            args["links"] = link_names(self._affected_links(fault), self._cluster.agents)
         for target in [",".join(fault.nodes)] if hits_links else fault.nodes:
             self._trace.emit(
-                event, id=f"{_name(number)}:{target}", kind=WORDS.get(fault.kind, fault.kind), target=target,
+                event, id=f"{_name(number)}:{target}", kind=TRACE_KINDS.get(fault.kind, fault.kind), target=target,
                 args=args, by=RULE,
             )  # fmt: skip
 
 
-WORDS: Final = {
+TRACE_KINDS: Final = {
     "kill-agent": "kill",
     "kill-node": "kill",
     "restart": "kill",

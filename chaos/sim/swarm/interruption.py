@@ -11,27 +11,27 @@ class Interruption:
     """Records whether Ctrl-C was pressed."""
 
     def __init__(self) -> None:
-        self.asked = False
+        self.requested = False
 
-    def note(self, number: int, frame: FrameType | None) -> None:
+    def on_signal(self, number: int, frame: FrameType | None) -> None:
         """Handle SIGINT: record the first one, and raise KeyboardInterrupt on the second."""
-        if self.asked:
+        if self.requested:
             raise KeyboardInterrupt
-        self.asked = True
+        self.requested = True
 
 
 @contextmanager
-def interruption() -> Iterator[Interruption]:
+def defer_interrupt() -> Iterator[Interruption]:
     """Defer the first Ctrl-C, so that the current seed can finish. Has no effect outside the main thread.
 
     Otherwise simulated code could catch the KeyboardInterrupt and report it as its own failure.
     """
-    noted = Interruption()
+    state = Interruption()
     if threading.current_thread() is not threading.main_thread():
-        yield noted
+        yield state
         return
-    before = signal.signal(signal.SIGINT, noted.note)
+    before = signal.signal(signal.SIGINT, state.on_signal)
     try:
-        yield noted
+        yield state
     finally:
         signal.signal(signal.SIGINT, before)

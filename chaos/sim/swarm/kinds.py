@@ -16,7 +16,7 @@ from chaos.sim.swarm.profile import Profile
 
 SANDBOXER_STEPS: Final = 5
 """The number of the sandboxer's crash points (`chaos.sim.os.syscalls.CRASH_POINTS`)."""
-GUEST: Final = "g1"
+EXTRA_REPLICA: Final = "g1"
 QUIET_MS: Final = 2_000
 """No fault starts before this time, so that the cluster can elect a leader."""
 
@@ -35,347 +35,363 @@ class Fault(Struct, frozen=True, omit_defaults=True):
     amount: int = 0
 
 
-class Kind(Struct, frozen=True):
+class FaultKind(Struct, frozen=True):
     """A fault kind: its name, group, description for the documentation and generator."""
 
     name: str
     group: str
-    does: str
+    description: str
     draw: Callable[[Random, Profile], Fault]
 
 
 # --- drawing ----------------------------------------------------------------------------------
 
 
-def _window(dice: Random, profile: Profile, least_ms: int, most_ms: int) -> tuple[int, int]:
+def _window(rng: Random, profile: Profile, min_ms: int, max_ms: int) -> tuple[int, int]:
     """Draw (start, duration) within the fault phase."""
-    length = dice.randint(least_ms, most_ms)
-    return dice.randint(QUIET_MS, max(QUIET_MS + 1, profile.safety_ms - length)), length
+    length = rng.randint(min_ms, max_ms)
+    return rng.randint(QUIET_MS, max(QUIET_MS + 1, profile.safety_ms - length)), length
 
 
-def _long(dice: Random, profile: Profile) -> tuple[int, int]:
+def _long_window(rng: Random, profile: Profile) -> tuple[int, int]:
     """Draw a window long enough for elections and lease expiry."""
     longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
-    return _window(dice, profile, 2 * profile.raft.election_timeout_ms, longest)
+    return _window(rng, profile, 2 * profile.raft.election_timeout_ms, longest)
 
 
-def _replica(dice: Random, profile: Profile) -> str:
+def _replica(rng: Random, profile: Profile) -> str:
     """Pick a replica by name, or the role ``leader``."""
-    return dice.choice(("leader", *profile.replica_names))
+    return rng.choice(("leader", *profile.replica_names))
 
 
-def _named(dice: Random, profile: Profile) -> str:
-    return dice.choice(profile.replica_names)
+def _named_replica(rng: Random, profile: Profile) -> str:
+    return rng.choice(profile.replica_names)
 
 
-def _agent(dice: Random, profile: Profile) -> str:
-    return dice.choice(profile.agent_names)
+def _agent(rng: Random, profile: Profile) -> str:
+    return rng.choice(profile.agent_names)
 
 
-def _any(dice: Random, profile: Profile) -> str:
-    return _replica(dice, profile) if dice.random() < 0.6 else _agent(dice, profile)
+def _any(rng: Random, profile: Profile) -> str:
+    return _replica(rng, profile) if rng.random() < 0.6 else _agent(rng, profile)
 
 
-def _halves(dice: Random, profile: Profile) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _halves(rng: Random, profile: Profile) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Split all machines into two groups, each with at least one replica."""
     replicas = list(profile.replica_names)
-    dice.shuffle(replicas)
-    cut = dice.randint(1, len(replicas) - 1)
+    rng.shuffle(replicas)
+    cut = rng.randint(1, len(replicas) - 1)
     left, right = replicas[:cut], replicas[cut:]
     for agent in profile.agent_names:
-        (left if dice.random() < 0.5 else right).append(agent)
+        (left if rng.random() < 0.5 else right).append(agent)
     return tuple(sorted(left)), tuple(sorted(right))
 
 
 def _partition(kind: str) -> Callable[[Random, Profile], Fault]:
-    def draw(dice: Random, profile: Profile) -> Fault:
-        left, right = _halves(dice, profile)
-        return Fault(kind, *_long(dice, profile), left, right)
+    def draw(rng: Random, profile: Profile) -> Fault:
+        left, right = _halves(rng, profile)
+        return Fault(kind, *_long_window(rng, profile), left, right)
 
     return draw
 
 
-def _bridge(dice: Random, profile: Profile) -> Fault:
+def _bridge(rng: Random, profile: Profile) -> Fault:
     """Draw two halves of the replicas that are connected only through one remaining replica."""
     replicas = list(profile.replica_names)
-    dice.shuffle(replicas)
+    rng.shuffle(replicas)
     middle = 1 + (len(replicas) - 1) // 2
-    return Fault("bridge", *_long(dice, profile), tuple(replicas[1:middle]), tuple(replicas[middle:]))
+    return Fault("bridge", *_long_window(rng, profile), tuple(replicas[1:middle]), tuple(replicas[middle:]))
 
 
-def _ring(dice: Random, profile: Profile) -> Fault:
+def _ring(rng: Random, profile: Profile) -> Fault:
     """Draw a ring in which each replica reaches only its neighbours. With five, each sees a different majority."""
     order = list(profile.replica_names)
-    dice.shuffle(order)
-    return Fault("ring", *_long(dice, profile), tuple(order))
+    rng.shuffle(order)
+    return Fault("ring", *_long_window(rng, profile), tuple(order))
 
 
-def _flap(dice: Random, profile: Profile) -> Fault:
-    left, right = _halves(dice, profile)
-    period = dice.randint(profile.raft.election_timeout_ms // 2, 3 * profile.raft.election_timeout_ms)
-    return Fault("flap", *_long(dice, profile), left, right, period)
+def _flap(rng: Random, profile: Profile) -> Fault:
+    left, right = _halves(rng, profile)
+    period = rng.randint(profile.raft.election_timeout_ms // 2, 3 * profile.raft.election_timeout_ms)
+    return Fault("flap", *_long_window(rng, profile), left, right, period)
 
 
-def _on(kind: str, who: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
+def _long_fault(kind: str, pick_machine: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
     """Return a generator of long faults on one machine."""
 
-    def draw(dice: Random, profile: Profile) -> Fault:
-        return Fault(kind, *_long(dice, profile), (who(dice, profile),))
+    def draw(rng: Random, profile: Profile) -> Fault:
+        return Fault(kind, *_long_window(rng, profile), (pick_machine(rng, profile),))
 
     return draw
 
 
-def leader_alone(dice: Random, profile: Profile) -> Fault:
+def draw_leader_isolation(rng: Random, profile: Profile) -> Fault:
     """Draw an isolation of the current leader, whose uncommitted entries will then be overwritten."""
-    return Fault("isolate", *_long(dice, profile), ("leader",))
+    return Fault("isolate", *_long_window(rng, profile), ("leader",))
 
 
-def succession(dice: Random, profile: Profile) -> Fault:
+def draw_kill_successor(rng: Random, profile: Profile) -> Fault:
     """Draw a fault in which an isolated leader returns just as its successor loses power.
 
     This produces an election between a longer log and a newer log.
     """
     timeout_ms = profile.raft.election_timeout_ms
-    window = _window(dice, profile, 4 * timeout_ms, 5 * timeout_ms)
-    return Fault("kill-successor", *window, ("leader",), amount=dice.choice((0, 20, 100, 400)))
+    window = _window(rng, profile, 4 * timeout_ms, 5 * timeout_ms)
+    return Fault("kill-successor", *window, ("leader",), amount=rng.choice((0, 20, 100, 400)))
 
 
-def abdication(dice: Random, profile: Profile) -> Fault:
+def draw_interrupt_transfer(rng: Random, profile: Profile) -> Fault:
     """Draw a fault in which the leader transfers leadership and is isolated before it sees the new election.
 
     The old leader then keeps acting as leader while its successor is already elected.
     """
-    return Fault("interrupt-transfer", *_long(dice, profile), ("leader",))
+    return Fault("interrupt-transfer", *_long_window(rng, profile), ("leader",))
 
 
-def _cut(dice: Random, profile: Profile) -> Fault:
-    everybody = (*profile.replica_names, *profile.agent_names)
-    source = dice.choice(everybody)
-    targets = [each for each in everybody if each != source]
+def _cut(rng: Random, profile: Profile) -> Fault:
+    machines = (*profile.replica_names, *profile.agent_names)
+    source = rng.choice(machines)
+    targets = [each for each in machines if each != source]
     return Fault(
-        "cut", *_long(dice, profile), (source,), tuple(sorted(dice.sample(targets, dice.randint(1, len(targets)))))
+        "cut", *_long_window(rng, profile), (source,), tuple(sorted(rng.sample(targets, rng.randint(1, len(targets)))))
     )
 
 
 def _link(kind: str, amounts: Callable[[Random, Profile], int]) -> Callable[[Random, Profile], Fault]:
     """Return a generator of faults that degrade the links of some machines in both directions."""
 
-    def draw(dice: Random, profile: Profile) -> Fault:
-        everybody = (*profile.replica_names, *profile.agent_names)
+    def draw(rng: Random, profile: Profile) -> Fault:
+        machines = (*profile.replica_names, *profile.agent_names)
         return Fault(
             kind,
-            *_long(dice, profile),
-            tuple(sorted(dice.sample(everybody, dice.randint(1, len(everybody) // 2)))),
-            amount=amounts(dice, profile),
+            *_long_window(rng, profile),
+            tuple(sorted(rng.sample(machines, rng.randint(1, len(machines) // 2)))),
+            amount=amounts(rng, profile),
         )
 
     return draw
 
 
-def _brief(kind: str, who: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
+def _outage(kind: str, pick_machine: Callable[[Random, Profile], str]) -> Callable[[Random, Profile], Fault]:
     """Return a generator of outages that last from 50 ms to two lease durations."""
 
-    def draw(dice: Random, profile: Profile) -> Fault:
+    def draw(rng: Random, profile: Profile) -> Fault:
         longest = 2 * profile.lease.duration_ms
-        return Fault(kind, *_window(dice, profile, 50, longest), (who(dice, profile),))
+        return Fault(kind, *_window(rng, profile, 50, longest), (pick_machine(rng, profile),))
 
     return draw
 
 
-def _upgrade(dice: Random, profile: Profile) -> Fault:
+def _upgrade(rng: Random, profile: Profile) -> Fault:
     longest = 2 * profile.lease.duration_ms
-    at, length = _window(dice, profile, 50, longest)
-    return Fault("upgrade", at, length, (_agent(dice, profile),), amount=dice.choice((1_000, 3_000, 5_000, 8_000)))
+    at, length = _window(rng, profile, 50, longest)
+    return Fault("upgrade", at, length, (_agent(rng, profile),), amount=rng.choice((1_000, 3_000, 5_000, 8_000)))
 
 
-def _power_all(dice: Random, profile: Profile) -> Fault:
-    return Fault("power-all", *_window(dice, profile, 50, 2_000), profile.replica_names)
+def _power_all(rng: Random, profile: Profile) -> Fault:
+    return Fault("power-all", *_window(rng, profile, 50, 2_000), profile.replica_names)
 
 
-def _tear(dice: Random, profile: Profile) -> Fault:
+def _kill_sandboxer_midstep(rng: Random, profile: Profile) -> Fault:
     """Draw a sandboxer crash at a random crash point. It takes effect when that point is next reached."""
-    at, length = _window(dice, profile, 50, 2_000)
-    return Fault("kill-sandboxer-midstep", at, length, (_agent(dice, profile),), amount=dice.randrange(SANDBOXER_STEPS))
+    at, length = _window(rng, profile, 50, 2_000)
+    return Fault("kill-sandboxer-midstep", at, length, (_agent(rng, profile),), amount=rng.randrange(SANDBOXER_STEPS))
 
 
-def _journal(dice: Random, profile: Profile) -> Fault:
-    return Fault("failing-journal", *_window(dice, profile, 50, 2_000), (_agent(dice, profile),))
+def _journal(rng: Random, profile: Profile) -> Fault:
+    return Fault("failing-journal", *_window(rng, profile, 50, 2_000), (_agent(rng, profile),))
 
 
-def _stall(dice: Random, profile: Profile) -> Fault:
+def _stall(rng: Random, profile: Profile) -> Fault:
     """Draw a pause long enough for the node to be declared lost and its allocations to be replaced."""
     lease_ms = profile.lease.duration_ms
-    return Fault("stall", *_window(dice, profile, lease_ms + 3_500, 2 * lease_ms + 5_000), (_agent(dice, profile),))
+    return Fault("stall", *_window(rng, profile, lease_ms + 3_500, 2 * lease_ms + 5_000), (_agent(rng, profile),))
 
 
 def _disk(kind: str, amounts: Callable[[Random], int]) -> Callable[[Random, Profile], Fault]:
-    def draw(dice: Random, profile: Profile) -> Fault:
-        return Fault(kind, *_long(dice, profile), (_named(dice, profile),), amount=amounts(dice))
+    def draw(rng: Random, profile: Profile) -> Fault:
+        return Fault(kind, *_long_window(rng, profile), (_named_replica(rng, profile),), amount=amounts(rng))
 
     return draw
 
 
-def _clock_step(dice: Random, profile: Profile) -> Fault:
-    at, length = _window(dice, profile, 500, 8_000)
+def _clock_step(rng: Random, profile: Profile) -> Fault:
+    at, length = _window(rng, profile, 500, 8_000)
     return Fault(
-        "clock-step", at, length, (_any_named(dice, profile),), amount=dice.choice((-1, 1)) * dice.randint(10, 60_000)
+        "clock-step", at, length, (_any_named(rng, profile),), amount=rng.choice((-1, 1)) * rng.randint(10, 60_000)
     )
 
 
-def _clock_drift(dice: Random, profile: Profile) -> Fault:
-    at, length = _window(dice, profile, 2_000, 10_000)
+def _clock_drift(rng: Random, profile: Profile) -> Fault:
+    at, length = _window(rng, profile, 2_000, 10_000)
     return Fault(
         "clock-drift",
         at,
         length,
-        (_any_named(dice, profile),),
-        amount=dice.choice((-1, 1)) * dice.randint(50_000, 400_000),
+        (_any_named(rng, profile),),
+        amount=rng.choice((-1, 1)) * rng.randint(50_000, 400_000),
     )
 
 
-def _any_named(dice: Random, profile: Profile) -> str:
-    return dice.choice((*profile.replica_names, *profile.agent_names))
+def _any_named(rng: Random, profile: Profile) -> str:
+    return rng.choice((*profile.replica_names, *profile.agent_names))
 
 
-def _herd(dice: Random, profile: Profile) -> Fault:
+def _isolate_agents(rng: Random, profile: Profile) -> Fault:
     """Draw an outage between all agents and all replicas, possibly long enough for every lease to expire."""
     longest = min(profile.safety_ms // 2, 3 * profile.lease.duration_ms)
-    least = dice.choice((200, longest - 1_000))
-    return Fault("isolate-agents", *_window(dice, profile, least, longest), profile.agent_names)
+    least = rng.choice((200, longest - 1_000))
+    return Fault("isolate-agents", *_window(rng, profile, least, longest), profile.agent_names)
 
 
-def _guest(dice: Random, profile: Profile) -> Fault:
+def _add_member(rng: Random, profile: Profile) -> Fault:
     """Draw a temporary extra replica, either a learner or a voter that has time to catch up and lead."""
-    window = _window(dice, profile, 2_000, profile.safety_ms // 2)
-    return Fault("add-member", *window, (GUEST,), amount=dice.choice((0, 1)))
+    window = _window(rng, profile, 2_000, profile.safety_ms // 2)
+    return Fault("add-member", *window, (EXTRA_REPLICA,), amount=rng.choice((0, 1)))
 
 
 # Seeds draw kinds by their position in this table, so reordering or extending it changes every seed's schedule.
 _ALL: Final = (
-    Kind(
+    FaultKind(
         "interrupt-transfer",
         "leaders",
         "the leader is isolated just as the target of its leadership transfer campaigns",
-        abdication,
+        draw_interrupt_transfer,
     ),
-    Kind("bridge", "network", "two halves of the replicas are connected only through one replica", _bridge),
-    Kind("clock-drift", "clock", "a machine's clocks drift more than leases allow for (ppm)", _clock_drift),
-    Kind("clock-step", "clock", "a machine's wall clock jumps, and later jumps back (ms)", _clock_step),
-    Kind("cut", "network", "packets from one machine to some others are dropped", _cut),
-    Kind("drop-inbound", "network", "all packets to one machine are dropped", _on("drop-inbound", _any)),
-    Kind(
+    FaultKind("bridge", "network", "two halves of the replicas are connected only through one replica", _bridge),
+    FaultKind("clock-drift", "clock", "a machine's clocks drift more than leases allow for (ppm)", _clock_drift),
+    FaultKind("clock-step", "clock", "a machine's wall clock jumps, and later jumps back (ms)", _clock_step),
+    FaultKind("cut", "network", "packets from one machine to some others are dropped", _cut),
+    FaultKind("drop-inbound", "network", "all packets to one machine are dropped", _long_fault("drop-inbound", _any)),
+    FaultKind(
         "delay",
         "network",
         "latency and jitter on some machines' links (µs)",
         _link("delay", lambda d, p: d.randint(5_000, 150_000)),
     ),
-    Kind(
+    FaultKind(
         "failing-disk",
         "disk",
         "a replica's write or sync fails; it exits and is restarted",
         _disk("failing-disk", lambda d: 0),
     ),
-    Kind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
-    Kind("flap", "network", "a partition is repeatedly applied and healed (period, ms)", _flap),
-    Kind("full-disk", "disk", "a replica's disk is full", _disk("full-disk", lambda d: 0)),
-    Kind(
+    FaultKind("failing-journal", "disk", "a write of a sandboxer's journal fails", _journal),
+    FaultKind("flap", "network", "a partition is repeatedly applied and healed (period, ms)", _flap),
+    FaultKind("full-disk", "disk", "a replica's disk is full", _disk("full-disk", lambda d: 0)),
+    FaultKind(
         "add-member",
         "members",
         "an extra replica joins as a learner (1) or voter (0) and is later removed",
-        _guest,
+        _add_member,
     ),
-    Kind("isolate-agents", "network", "all agents are cut off from all replicas, then reconnect at once", _herd),
-    Kind("hung-disk", "disk", "a replica's syncs block", _disk("hung-disk", lambda d: 0)),
-    Kind("isolate", "network", "one machine is cut off from all others in both directions", _on("isolate", _any)),
-    Kind("kill", "process", "a replica is killed and later restarted", _brief("kill", _replica)),
-    Kind("kill-agent", "process", "an agent is killed; its sandboxer keeps running", _brief("kill-agent", _agent)),
-    Kind(
+    FaultKind(
+        "isolate-agents", "network", "all agents are cut off from all replicas, then reconnect at once", _isolate_agents
+    ),
+    FaultKind("hung-disk", "disk", "a replica's syncs block", _disk("hung-disk", lambda d: 0)),
+    FaultKind(
+        "isolate", "network", "one machine is cut off from all others in both directions", _long_fault("isolate", _any)
+    ),
+    FaultKind("kill", "process", "a replica is killed and later restarted", _outage("kill", _replica)),
+    FaultKind(
+        "kill-agent", "process", "an agent is killed; its sandboxer keeps running", _outage("kill-agent", _agent)
+    ),
+    FaultKind(
         "kill-node",
         "process",
         "a node's agent and sandboxer are killed; the agent is later restarted",
-        _brief("kill-node", _agent),
+        _outage("kill-node", _agent),
     ),
-    Kind(
-        "kill-sandboxer", "process", "a sandboxer is killed; its agent starts another", _brief("kill-sandboxer", _agent)
+    FaultKind(
+        "kill-sandboxer",
+        "process",
+        "a sandboxer is killed; its agent starts another",
+        _outage("kill-sandboxer", _agent),
     ),
-    Kind(
+    FaultKind(
         "loss",
         "network",
         "segments are lost on some machines' links (permille)",
         _link("loss", lambda d, p: d.randint(50, 400)),
     ),
-    Kind("drop-outbound", "network", "all packets from one machine are dropped", _on("drop-outbound", _any)),
-    Kind(
+    FaultKind(
+        "drop-outbound", "network", "all packets from one machine are dropped", _long_fault("drop-outbound", _any)
+    ),
+    FaultKind(
         "one-way-partition",
         "network",
         "packets from one group to the other are dropped",
         _partition("one-way-partition"),
     ),
-    Kind("partition", "network", "the cluster is split into two groups", _partition("partition")),
-    Kind("pause", "process", "a machine is paused while its clock keeps running", _brief("pause", _any)),
-    Kind("power", "machine", "a replica's machine loses power and all unsynced bytes", _brief("power", _replica)),
-    Kind(
-        "power-agent", "machine", "a node's machine loses power, killing its workloads", _brief("power-agent", _agent)
+    FaultKind("partition", "network", "the cluster is split into two groups", _partition("partition")),
+    FaultKind("pause", "process", "a machine is paused while its clock keeps running", _outage("pause", _any)),
+    FaultKind("power", "machine", "a replica's machine loses power and all unsynced bytes", _outage("power", _replica)),
+    FaultKind(
+        "power-agent", "machine", "a node's machine loses power, killing its workloads", _outage("power-agent", _agent)
     ),
-    Kind("power-all", "machine", "all replicas lose power at once", _power_all),
-    Kind("refuse", "network", "a machine refuses new connections and resets existing ones", _on("refuse", _any)),
-    Kind(
+    FaultKind("power-all", "machine", "all replicas lose power at once", _power_all),
+    FaultKind(
+        "refuse", "network", "a machine refuses new connections and resets existing ones", _long_fault("refuse", _any)
+    ),
+    FaultKind(
         "reset",
         "network",
         "some machines' connections are reset repeatedly (period, ms)",
         _link("reset", lambda d, p: d.randint(300, 2_000)),
     ),
-    Kind(
+    FaultKind(
         "restart",
         "process",
         "a replica shuts down gracefully, transferring leadership, and is later restarted",
-        _brief("restart", _replica),
+        _outage("restart", _replica),
     ),
-    Kind("ring", "network", "each replica reaches only its two neighbours", _ring),
-    Kind(
+    FaultKind("ring", "network", "each replica reaches only its two neighbours", _ring),
+    FaultKind(
         "bit-rot",
         "disk",
         "a synced byte of a stopped replica's log is corrupted (only a minority per run)",
-        _brief("bit-rot", _named),
+        _outage("bit-rot", _named_replica),
     ),
-    Kind(
+    FaultKind(
         "slow-disk",
         "disk",
         "every sync of a replica takes longer (ms)",
         _disk("slow-disk", lambda d: d.randint(20, 400)),
     ),
-    Kind("stall", "process", "a node is paused for longer than its lease, then its workloads resume", _stall),
-    Kind(
+    FaultKind("stall", "process", "a node is paused for longer than its lease, then its workloads resume", _stall),
+    FaultKind(
         "kill-successor",
         "leaders",
         "the leader is isolated until a successor has led briefly (ms); then the successor loses power",
-        succession,
+        draw_kill_successor,
     ),
-    Kind(
-        "kill-sandboxer-midstep", "process", "a sandboxer is killed at a crash point in a launch or exit (index)", _tear
+    FaultKind(
+        "kill-sandboxer-midstep",
+        "process",
+        "a sandboxer is killed at a crash point in a launch or exit (index)",
+        _kill_sandboxer_midstep,
     ),
-    Kind(
+    FaultKind(
         "throttle",
         "network",
         "limited bandwidth on some machines' links (bytes/s)",
         _link("throttle", lambda d, p: d.randint(8_000, 100_000)),
     ),
-    Kind("upgrade", "process", "an agent is restarted with a different CPU capacity (millicores)", _upgrade),
-    Kind(
+    FaultKind("upgrade", "process", "an agent is restarted with a different CPU capacity (millicores)", _upgrade),
+    FaultKind(
         "wipe",
         "disk",
         "a replica restarts with an empty disk (only a minority per run)",
-        _brief("wipe", _named),
+        _outage("wipe", _named_replica),
     ),
-    Kind(
+    FaultKind(
         "wipe-agent",
         "disk",
         "a node's agent and sandboxer restart with an empty data directory",
-        _brief("wipe-agent", _agent),
+        _outage("wipe-agent", _agent),
     ),
 )
 
 KINDS: Final = {kind.name: kind for kind in _ALL}
-LOSING: Final = ("wipe", "bit-rot")
-UNBOUNDED: Final = ("clock-drift", "pause", "stall")
+DATA_LOSS_KINDS: Final = ("wipe", "bit-rot")
+TIMING_KINDS: Final = ("clock-drift", "pause", "stall")
 """With these faults an allocation may briefly have two processes. Fencing still guarantees a single writer."""

@@ -46,25 +46,28 @@ KNOBS: Final = (
     Knob("scheduler.shards", "POLL_S", (0.1, 0.25, 0.25, 0.25), always=True),
     Knob("scheduler.roller", "PAUSE_S", (0.05, 0.15, 0.25, 0.25), always=True),
 )
-HASTY: Final = (Knob("scheduler.state.reserving", "WAITED_MS", (1_000,)), Knob("scheduler.reserver", "POLL_S", (0.5,)))
+FAST_DEFRAG: Final = (
+    Knob("scheduler.state.reserving", "WAITED_MS", (1_000,)),
+    Knob("scheduler.reserver", "POLL_S", (0.5,)),
+)
 """Overrides for seeds that test defragmentation. With production's values it would start only after the faults."""
-TURNED: Final = 0.3
+OVERRIDE_PROBABILITY: Final = 0.3
 """The probability that each knob is overridden in a seed."""
 
 
-def drawn(seed: int) -> dict[Knob, float]:
+def draw_knobs(seed: int) -> dict[Knob, float]:
     """Return the knobs that this seed overrides, with their values."""
-    dice = stream(seed, "knobs")
-    chosen = [(knob, dice.random() < TURNED or knob.always, dice.choice(knob.values)) for knob in KNOBS]
+    rng = stream(seed, "knobs")
+    chosen = [(knob, rng.random() < OVERRIDE_PROBABILITY or knob.always, rng.choice(knob.values)) for knob in KNOBS]
     return {knob: value for knob, enabled, value in chosen if enabled}
 
 
 @contextmanager
-def turned(seed: int, *more: Knob) -> Iterator[None]:
+def override_knobs(seed: int, *more: Knob) -> Iterator[None]:
     """Override the seed's knobs and those in `more` inside the context."""
     before = []
     try:
-        for knob, value in (drawn(seed) | {knob: knob.values[0] for knob in more}).items():
+        for knob, value in (draw_knobs(seed) | {knob: knob.values[0] for knob in more}).items():
             module = importlib.import_module(knob.module)
             before.append((module, knob.name, getattr(module, knob.name)))
             setattr(module, knob.name, value)

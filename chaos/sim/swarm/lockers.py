@@ -11,24 +11,24 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from chaos.scenario.backend import Api, Emitter, NotSent, Unanswered
-from chaos.sim.swarm.lock_load import Use
+from chaos.scenario.backend import Api, Emitter, NotSent, NoResponse
+from chaos.sim.swarm.lock_load import LockUse
 from raft.errors import OutcomeUnknown, SkerryError
-from scheduler.errors import RefusedByState
-from scheduler.held_lock import ACQUIRED, RELEASED, Lock, lock_path
+from scheduler.errors import CommandRejected
+from scheduler.held_lock import ACQUIRE_SERIAL, RELEASE_SERIAL, Lock, lock_path
 
 CALL_S: Final = 4.0
 ATTEMPT_S: Final = 3.0
 PAUSE_S: Final = 0.2
 LATE_S: Final = 1.6
 """Delay of duplicate requests and stale writes."""
-CLEAN_UP: Final = 3
+REDUNDANT_RELEASE: Final = 3
 """Serial number of a redundant second release."""
 
 Token = tuple[int, int]
 
 
-class Lockers:
+class LockWorkload:
     """Run the planned lock clients.
 
     Args:
@@ -36,7 +36,7 @@ class Lockers:
         now_ns: The clients' clock.
     """
 
-    def __init__(self, uses: tuple[Use, ...], api: Api, trace: Emitter, now_ns: Callable[[], int]) -> None:
+    def __init__(self, uses: tuple[LockUse, ...], api: Api, trace: Emitter, now_ns: Callable[[], int]) -> None:
         self._uses = uses
         self._api = api
         self._trace = trace
@@ -50,67 +50,70 @@ class Lockers:
         async with asyncio.TaskGroup() as group:
             for use in self._uses:
                 await asyncio.sleep(start + use.at_ms / 1000 - clock())
-                group.create_task(self._live(use))
+                group.create_task(self._run_client(use))
 
-    async def _live(self, use: Use) -> None:
+    async def _run_client(self, use: LockUse) -> None:
         """Run one client: acquire, write, release and then attempt a stale write."""
         lock = Lock(
-            _Caller(self._api, use.replica).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
+            _RetryingClient(self._api, use.replica).call, use.lock, ttl_s=use.ttl_ms / 1000, wait_s=use.wait_ms / 1000,
             client=use.name, now_ns=self._now_ns,
         )  # fmt: skip
-        self._tell(use, "acquire", "invoke")
+        self._emit_op(use, "acquire", "invoke")
         try:
             await lock.acquire()
         except SkerryError as error:  # it may have held the lock briefly and released it
-            self._tell(use, "acquire", "info", code=error.code)
-            self._done(use, 0)
+            self._emit_op(use, "acquire", "info", code=error.code)
+            self._record_lost(use, 0)
             return
-        token = _parsed(lock.token)
-        self._tell(use, "acquire", "ok", token=token[1])
+        token = _parse_token(lock.token)
+        self._emit_op(use, "acquire", "ok", token=token[1])
         self._write(use, token)
         if use.end == "vanish":
-            lock.keep_no_longer()
-            await lock.runs_out(0)
+            lock.stop_renewing()
+            await lock.wait_expiring(0)
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(use.hold_ms / 1000):
-                    await lock.runs_out(0)
+                    await lock.wait_expiring(0)
         if lock.left_s:
             self._write(use, token)
             await self._release(use, lock, token)
         else:
-            self._done(use, token[1])
+            self._record_lost(use, token[1])
         await asyncio.sleep(LATE_S)
         self._write(use, token)
         if use.end != "vanish":
             await lock.release()
 
-    async def _release(self, use: Use, lock: Lock, token: Token) -> None:
+    async def _release(self, use: LockUse, lock: Lock, token: Token) -> None:
         """Release the lock. For ``repeat``, also send a redundant release and a late duplicate of the acquire."""
-        self._tell(use, "release", "invoke", token=token[1])
+        self._emit_op(use, "release", "invoke", token=token[1])
         path, session = lock_path(use.lock), {"session": lock.session}
-        caller = _Caller(self._api, use.replica)
+        caller = _RetryingClient(self._api, use.replica)
         try:
-            await caller.call("POST", f"{path}/release", {**session, "serial": RELEASED})
+            await caller.call("POST", f"{path}/release", {**session, "serial": RELEASE_SERIAL})
         except SkerryError as error:
-            refused = error.code == "lock-not-held"
-            self._tell(use, "release", "ok" if refused else "info", token=token[1], done=False, code=error.code)
+            not_held = error.code == "lock-not-held"
+            self._emit_op(use, "release", "ok" if not_held else "info", token=token[1], done=False, code=error.code)
         else:
-            self._tell(use, "release", "ok", token=token[1], done=True)
+            self._emit_op(use, "release", "ok", token=token[1], done=True)
         if use.end == "repeat":
-            for word, serial, after_s in (("release", CLEAN_UP, PAUSE_S), ("acquire", ACQUIRED, LATE_S)):
+            for action, serial, after_s in (
+                ("release", REDUNDANT_RELEASE, PAUSE_S),
+                ("acquire", ACQUIRE_SERIAL, LATE_S),
+            ):
                 await asyncio.sleep(after_s)
                 try:
-                    await caller.call("POST", f"{path}/{word}", {**session, "serial": serial})
+                    await caller.call("POST", f"{path}/{action}", {**session, "serial": serial})
                 except SkerryError:
                     continue  # checkers detect any wrong effect from the trace
 
-    def _done(self, use: Use, token: int) -> None:
+    def _record_lost(self, use: LockUse, token: int) -> None:
         """Record an unconfirmed release. The session may stay open a little longer."""
         for phase in ("invoke", "info"):
-            self._tell(use, "release", phase, token=token)
+            self._emit_op(use, "release", phase, token=token)
 
-    def _tell(self, use: Use, op: str, phase: str, *, code: str = "", **value: Any) -> None:
+    def _emit_op(self, use: LockUse, op: str, phase: str, *, code: str = "", **value: Any) -> None:
         self._trace.emit(
             "op",
             ph=phase,
@@ -122,7 +125,7 @@ class Lockers:
             code=code,
         )
 
-    def _write(self, use: Use, token: Token) -> None:
+    def _write(self, use: LockUse, token: Token) -> None:
         """Write to the fenced store, which rejects tokens lower than the highest it has seen."""
         accepted = token >= self._store.get(use.lock, (0, 0))
         if accepted:
@@ -130,7 +133,7 @@ class Lockers:
         self._trace.emit("lock", do="write", lock=use.lock, client=use.name, token=token, accepted=accepted)
 
 
-class _Caller:
+class _RetryingClient:
     """Retry a request on each replica in turn, like the production client."""
 
     def __init__(self, api: Api, first: str) -> None:
@@ -146,22 +149,22 @@ class _Caller:
         while (left_s := deadline - clock()) > 0:
             replica = self._api.replicas[self._turn % len(self._api.replicas)]
             try:
-                answer = await self._api.ask(replica, path, body=body, timeout_s=min(left_s, ATTEMPT_S + extra_s))
-            except (NotSent, Unanswered):
+                response = await self._api.request(replica, path, body=body, timeout_s=min(left_s, ATTEMPT_S + extra_s))
+            except (NotSent, NoResponse):
                 self._turn += 1
                 if self._turn % len(self._api.replicas) == 0:
                     await asyncio.sleep(PAUSE_S)  # avoid spinning when every replica refuses connections
                 continue
-            document: dict[str, Any] = answer.document
-            if answer.status < 400:
+            document: dict[str, Any] = response.document
+            if response.status < 400:
                 return document
             if not document["retryable"]:
-                raise RefusedByState(document["code"], document["detail"], document["hint"])
+                raise CommandRejected(document["code"], document["detail"], document["hint"])
             self._turn += 1
             await asyncio.sleep(PAUSE_S)
         raise OutcomeUnknown(f"no replica completed {path} in time")
 
 
-def _parsed(token: str) -> Token:
+def _parse_token(token: str) -> Token:
     generation, _, index = token.partition(":")
     return int(generation), int(index)

@@ -4,14 +4,14 @@ from typing import Final
 
 TEAM: Final = "team"
 """The second namespace."""
-_DEFAULT: Final = "default/"
+_DEFAULT_PREFIX: Final = "default/"
 
 
-def job_of(target: str) -> str:
+def qualified_name(target: str) -> str:
     """Return a job's qualified name: ``web`` becomes ``default/web``."""
-    return target if "/" in target else _DEFAULT + target
+    return target if "/" in target else _DEFAULT_PREFIX + target
 
 
-def target_of(job: str) -> str:
+def plan_name(job: str) -> str:
     """Return a job's name as plans use it, without the default namespace."""
-    return job.removeprefix(_DEFAULT)
+    return job.removeprefix(_DEFAULT_PREFIX)

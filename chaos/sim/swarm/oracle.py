@@ -12,15 +12,15 @@ from typing import Any, Protocol
 
 from msgspec import UNSET
 
-from chaos.sim.swarm.company import NOBODY, Company
-from chaos.sim.swarm.names import job_of
-from scheduler.dimensions import shown
+from chaos.sim.swarm.company import NO_AFFINITY, AffinityModel
+from chaos.sim.swarm.names import qualified_name
+from scheduler.dimensions import capacity_fields
 from scheduler.model import OUT_OF_SERVICE, AllocationState, NodeState
-from scheduler.state import State
+from scheduler.state import FSM
 from scheduler.state.allocations import NONE
 from scheduler.state.jobs import JobRecord
 from scheduler.state.nodes import Registration
-from scheduler.state.preempting import standing_on
+from scheduler.state.preempting import valid_nominations_on
 
 
 class ReplicaView(Protocol):
@@ -52,7 +52,7 @@ class ReplicaView(Protocol):
         ...
 
     @property
-    def state(self) -> State:
+    def state(self) -> FSM:
         """The replica's state machine."""
         ...
 
@@ -62,7 +62,7 @@ class ReplicaView(Protocol):
         ...
 
 
-def leaderless(views: Sequence[ReplicaView], wanted: int, others: Collection[str] = ()) -> str:
+def check_leader(views: Sequence[ReplicaView], wanted: int, others: Collection[str] = ()) -> str:
     """Check that all replicas run and agree on the term and the leader, which is one of them or one of `others`."""
     if len(views) < wanted:
         return f"only {len(views)} of {wanted} replicas run"
@@ -72,7 +72,7 @@ def leaderless(views: Sequence[ReplicaView], wanted: int, others: Collection[str
     return ""
 
 
-def unlike(views: Sequence[ReplicaView]) -> str:
+def check_replicas_equal(views: Sequence[ReplicaView]) -> str:
     """Check that all replicas have the same applied index and state digest."""
     if len({view.applied_index for view in views}) > 1:
         return "applied: " + ", ".join(f"{view.name} {view.applied_index}" for view in views)
@@ -81,16 +81,16 @@ def unlike(views: Sequence[ReplicaView]) -> str:
     return ""
 
 
-def sessionless(views: Sequence[ReplicaView], nodes: Iterable[str]) -> str:
+def check_sessions(views: Sequence[ReplicaView], nodes: Iterable[str]) -> str:
     """Check that each node is registered and has a session with some replica."""
     held = {node for view in views for node in view.sessions}
-    known = views[0].state.books.nodes.slot_of if views else {}
+    known = views[0].state.store.nodes.slot_of if views else {}
     missing = [node for node in nodes if node not in held or node not in known]
     return f"no session for {', '.join(missing)}" if missing else ""
 
 
-def forgotten(
-    state: State, acknowledged: Mapping[str, tuple[str, str, int]], files: Mapping[str, Mapping[str, Any]]
+def check_acknowledged_writes(
+    state: FSM, acknowledged: Mapping[str, tuple[str, str, int]], files: Mapping[str, Mapping[str, Any]]
 ) -> str:
     """Check that no acknowledged write was lost.
 
@@ -100,7 +100,7 @@ def forgotten(
         files: The acknowledged job files. Stopped jobs and one-off batch jobs may have been garbage collected.
     """
     for request, (job, _, index) in acknowledged.items():
-        record = state.books.jobs.get(job_of(job))
+        record = state.store.jobs.get(qualified_name(job))
         if record is None:
             if (file := files.get(job)) is None or (file["kind"] == "batch" and "schedule" not in file):
                 continue
@@ -110,43 +110,45 @@ def forgotten(
     return ""
 
 
-def unplaced(state: State, reachable: Collection[str], now_ms: int, company: Company = NOBODY) -> str:
+def check_placement(state: FSM, reachable: Collection[str], now_ms: int, affinity: AffinityModel = NO_AFFINITY) -> str:
     """Check that no allocation or gang is pending although reachable nodes could run it.
 
     Capacity that could be freed by preemption counts as available.
     """
-    books = state.books
+    store = state.store
     there = [
-        (books.job_of(row).id, node) for node, slot in books.nodes.slot_of.items() for row in books.nodes.rows[slot]
+        (store.job_of(row).id, node) for node, slot in store.nodes.slot_of.items() for row in store.nodes.rows[slot]
     ]
-    for record in state.books.jobs:
-        if record.stopped or not len(record.waiting):
+    for record in state.store.jobs:
+        if record.stopped or not len(record.pending):
             continue
-        due = record.waiting.next_due_ms()
-        if not record.waiting.ready_count() and (due is None or due > now_ms):
+        due = record.pending.next_due_ms()
+        if not record.pending.ready_count() and (due is None or due > now_ms):
             continue  # all its pending allocations are in backoff
-        together = len(record.waiting) if record.spec.gang else 1
-        if state.books.namespaces.lacks(record.namespace, record.takes, together):
+        needed = len(record.pending) if record.spec.gang else 1
+        if state.store.namespaces.shortfalls(record.namespace, record.usage, needed):
             continue
         entries = {node: _entry(state, node) for node in sorted(reachable)}
-        roomy = [
+        feasible = [
             node
             for node, entry in entries.items()
-            if entry is not None and _fits(state, record, entry, node) and not company.barred(record.id, node, there)
+            if entry is not None
+            and _fits(state, record, entry, node)
+            and not affinity.violation(record.id, node, there)
         ]
-        if len(roomy) >= together:
-            return f"{record.id} is pending, but fits on {', '.join(roomy)}"
+        if len(feasible) >= needed:
+            return f"{record.id} is pending, but fits on {', '.join(feasible)}"
     return ""
 
 
-def _entry(state: State, node: str) -> Registration | None:
-    slot = state.books.nodes.slot_of.get(node)
-    return None if slot is None else state.books.nodes.entries[slot]
+def _entry(state: FSM, node: str) -> Registration | None:
+    slot = state.store.nodes.slot_of.get(node)
+    return None if slot is None else state.store.nodes.entries[slot]
 
 
-def _fits(state: State, record: JobRecord, entry: Registration, node: str) -> bool:
+def _fits(state: FSM, record: JobRecord, entry: Registration, node: str) -> bool:
     """Return whether a node could run one more allocation of a job, according to the documented rules."""
-    if not entry.takes_work:
+    if not entry.is_schedulable:
         return False
     if record.spec.pool not in (entry.pool, "all"):
         return False
@@ -162,43 +164,43 @@ def _fits(state: State, record: JobRecord, entry: Registration, node: str) -> bo
             for each in record.spec.tolerations
         ):
             return False
-    slot, attempts = state.books.nodes.slot_of[node], state.books.attempts
-    if state.books.reservations.kept_from(record, slot) is not None or slot in state.excluded_nodes(record):
+    slot, attempts = state.store.nodes.slot_of[node], state.store.attempts
+    if state.store.reservations.withheld_from(record, slot) is not None or slot in state.excluded_nodes(record):
         return False
-    if any(each.held and job is not record for job, each in standing_on(state.books, slot)):
+    if any(each.held and job is not record for job, each in valid_nominations_on(state.store, slot)):
         return False
     used, devices = Counter[str](), Counter[int]()
-    for row in _staying(state, record, slot):
+    for row in _unpreemptible(state, record, slot):
         if not set(record.ports).isdisjoint(attempts.ports.get(row, ())):
             return False
-        used.update(shown(attempts.need(row)))
+        used.update(capacity_fields(attempts.need(row)))
         if (held := attempts.gpus.get(row)) is not None:
             devices.update(dict.fromkeys(held.devices, held.thousandths))
-    have, gpu = shown(entry.capacity), record.spec.gpu_thousandths
+    have, gpu = capacity_fields(entry.capacity), record.spec.gpu_thousandths
     free = sum(devices[device] + min(gpu, 1000) <= 1000 for device in range(entry.gpus.count))
-    offered = have | shown(state.books.nodes.offered(entry))
+    offered = have | capacity_fields(state.store.nodes.offered(entry))
     return 1000 * free >= gpu and all(
         need <= have.get(name, 0) and used[name] + need <= offered.get(name, 0)
-        for name, need in shown(record.need).items()
+        for name, need in capacity_fields(record.need).items()
     )
 
 
-def _staying(state: State, record: JobRecord, slot: int) -> list[int]:
+def _unpreemptible(state: FSM, record: JobRecord, slot: int) -> list[int]:
     """Return the attempts on a node that this job cannot preempt."""
-    books, staying = state.books, list[int]()
-    for row in sorted(books.nodes.rows[slot]):
-        other = books.job_of(row)
+    store, staying = state.store, list[int]()
+    for row in sorted(store.nodes.rows[slot]):
+        other = store.job_of(row)
         important = other.spec.priority >= record.spec.priority or record.spec.preemption == "Never"
         if important or record.spec.gang or other.spec.available_min:
             staying.append(row)
     return staying
 
 
-Key = tuple[str, int]
+AttemptKey = tuple[str, int]
 """(allocation, epoch)."""
 
 
-def strays(state: State, processes: Mapping[str, Collection[Key]]) -> str:
+def check_processes(state: FSM, processes: Mapping[str, Collection[AttemptKey]]) -> str:
     """Check that every process belongs to a live attempt on its node, and every running attempt has a process.
 
     Args:
@@ -206,105 +208,105 @@ def strays(state: State, processes: Mapping[str, Collection[Key]]) -> str:
         processes: The processes on each node, according to its kernel.
     """
     for node, running in sorted(processes.items()):
-        booked = attempts_on(state, node)
+        allocated = attempts_on(state, node)
         for key in sorted(running):
-            if key not in booked:
+            if key not in allocated:
                 return f"{key[0]} of epoch {key[1]} runs on {node}, but the state has no such attempt there"
-        for key, standing in sorted(booked.items()):
+        for key, standing in sorted(allocated.items()):
             if standing is AllocationState.RUNNING and key not in running:
                 return f"{key[0]} of epoch {key[1]} is marked running on {node}, but has no process there"
     return ""
 
 
-def unfinished(state: State, nodes: Iterable[str]) -> str:
+def check_no_transient_attempts(state: FSM, nodes: Iterable[str]) -> str:
     """Check that no attempt on these nodes is in a transient state: placed, stopping or unknown."""
-    passing = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
+    transient = (AllocationState.PLACED, AllocationState.STOPPING, AllocationState.UNKNOWN)
     for node in nodes:
         for key, standing in sorted(attempts_on(state, node).items()):
-            if standing in passing:
+            if standing in transient:
                 return f"{key[0]} of epoch {key[1]} on {node} is still {standing.value}"
     return ""
 
 
-def undrained(state: State) -> str:
+def check_drains(state: FSM) -> str:
     """Check that no service remains on a draining node when its disruption budget allows a move.
 
     Services that are in a rollout or have pending allocations are exempt.
     """
-    books = state.books
-    for node, slot in sorted(books.nodes.slot_of.items()):
-        entry = books.nodes.entries[slot]
-        for row in sorted(books.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
-            record = books.job_of(row)
-            busy = record.standing.rolls or len(record.waiting) > 0
-            states = [books.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        entry = store.nodes.entries[slot]
+        for row in sorted(store.nodes.rows[slot]) if entry.state is NodeState.DRAINING and not entry.lost_index else ():
+            record = store.job_of(row)
+            busy = record.status.rolling_out or len(record.pending) > 0
+            states = [store.attempts.state(each) for each in record.newest[: record.replicas].tolist() if each >= 0]
             there = states.count(AllocationState.RUNNING) + states.count(AllocationState.PLACED)
             if record.spec.workload.kind == "service" and not busy and record.spec.available_min < there:
-                return f"{books.allocation_of(row)} is still on {node}, which is drained"
+                return f"{store.allocation_of(row)} is still on {node}, which is drained"
     return ""
 
 
-def stranded(state: State) -> str:
+def check_out_of_service(state: FSM) -> str:
     """Check that allocations on out-of-service nodes were replaced or requeued, unless they tolerate the taint."""
-    books = state.books
-    for node, slot in sorted(books.nodes.slot_of.items()):
-        if all(taint.key != OUT_OF_SERVICE for taint in books.nodes.entries[slot].given_taints):
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        if all(taint.key != OUT_OF_SERVICE for taint in store.nodes.entries[slot].given_taints):
             continue
-        for row in sorted(books.nodes.rows[slot]):
-            record, ordinal = books.job_of(row), books.attempts.ordinal[row]
+        for row in sorted(store.nodes.rows[slot]):
+            record, ordinal = store.job_of(row), store.attempts.ordinal[row]
             wanted = not record.stopped and ordinal < record.replicas and record.newest_row(ordinal) == row
-            bears = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
-            if wanted and not bears and ordinal not in record.waiting:
+            tolerates = any(each.key in ("", OUT_OF_SERVICE) for each in record.spec.tolerations)
+            if wanted and not tolerates and ordinal not in record.pending:
                 return f"{record.allocation(ordinal)} was not moved off {node}, which is out of service"
     return ""
 
 
-def locked(state: State) -> str:
+def check_locks(state: FSM) -> str:
     """Check that no closed session holds or waits for a lock."""
-    for _, row in state.books.locks.named.rows.items():
-        over = [session for session in (row.session, *row.waiting) if session not in state.books.clients]
-        if over:
-            return f"{row.lock} is held or awaited by the closed session {over[0]}"
+    for _, row in state.store.locks.named.rows.items():
+        closed = [session for session in (row.session, *row.waiting) if session not in state.store.clients]
+        if closed:
+            return f"{row.lock} is held or awaited by the closed session {closed[0]}"
     return ""
 
 
-def leaked(state: State) -> str:
+def check_accounting(state: FSM) -> str:
     """Check that node and namespace usage equals the sum over live attempts, and no live allocation is also pending."""
-    books = state.books
-    for node, slot in sorted(books.nodes.slot_of.items()):
-        used, held = Counter(shown(books.nodes.used(slot))), Counter[str]()
-        for row in books.nodes.rows[slot]:
-            held.update(shown(books.attempts.need(row)))
+    store = state.store
+    for node, slot in sorted(store.nodes.slot_of.items()):
+        used, held = Counter(capacity_fields(store.nodes.used(slot))), Counter[str]()
+        for row in store.nodes.rows[slot]:
+            held.update(capacity_fields(store.attempts.need(row)))
         for name in sorted(used | held):
             if used[name] != held[name]:
                 return f"{node} has {used[name]} {name} allocated, but its attempts use {held[name]}"
     live: dict[str, int] = {}
-    for record in books.jobs:
+    for record in store.jobs:
         live[record.namespace] = live.get(record.namespace, 0) + record.live
     for namespace, count in sorted(live.items()):
-        if (counted := books.namespaces.usage.of(namespace).get("allocations", 0)) != count:
+        if (counted := store.namespaces.usage.of(namespace).get("allocations", 0)) != count:
             return f"{count} attempts are live in namespace {namespace}, but {counted} count towards its quota"
-    for record in books.jobs:
-        wrong = [
+    for record in store.jobs:
+        duplicates = [
             ordinal
-            for ordinal in record.waiting.ready()
+            for ordinal in record.pending.ready()
             if (row := record.newest_row(ordinal)) != NONE
-            and books.is_live(row)
-            and not books.nodes.entries[books.attempts.node[row]].lost_index
+            and store.is_live(row)
+            and not store.nodes.entries[store.attempts.node[row]].lost_index
         ]
-        if wrong:
-            return f"{record.allocation(wrong[0])} is pending although it has a live attempt"
+        if duplicates:
+            return f"{record.allocation(duplicates[0])} is pending although it has a live attempt"
     return ""
 
 
-def attempts_on(state: State, node: str) -> dict[Key, AllocationState]:
+def attempts_on(state: FSM, node: str) -> dict[AttemptKey, AllocationState]:
     """Return the states of a node's live attempts, by (allocation, epoch)."""
-    books = state.books
-    slot = books.nodes.slot_of.get(node)
+    store = state.store
+    slot = store.nodes.slot_of.get(node)
     if slot is None:
         return {}
     found = {}
-    for row in books.nodes.rows[slot]:
-        name = books.job_of(row).allocation(books.attempts.ordinal[row])
-        found[name, books.attempts.epoch[row]] = books.attempts.standing(row)
+    for row in store.nodes.rows[slot]:
+        name = store.job_of(row).allocation(store.attempts.ordinal[row])
+        found[name, store.attempts.epoch[row]] = store.attempts.effective_state(row)
     return found

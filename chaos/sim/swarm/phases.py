@@ -16,46 +16,53 @@ from typing import Any, Final, Protocol
 from chaos.scenario.backend import Emitter
 from chaos.sim.links import CUT
 from chaos.sim.swarm import oracle
-from chaos.sim.swarm.asked import Program, crowded, misknown, misplaced, outdated, overslept
-from chaos.sim.swarm.burials import Undertaker
+from chaos.sim.swarm.asked import (
+    RunningProcess,
+    check_anti_affinity,
+    check_node_records,
+    check_node_constraints,
+    check_job_specs,
+    check_periodic_runs,
+)
+from chaos.sim.swarm.burials import NodeLossWorkload
 from chaos.sim.swarm.clients import Clients
-from chaos.sim.swarm.company import company_of
-from chaos.sim.swarm.guests import Guests
-from chaos.sim.swarm.injector import Injector, Stage
+from chaos.sim.swarm.company import affinity_model
+from chaos.sim.swarm.guests import MembershipWorkload
+from chaos.sim.swarm.injector import Nemesis, FaultTarget
 from chaos.sim.swarm.load import Call
-from chaos.sim.swarm.oracle import Key, ReplicaView
+from chaos.sim.swarm.oracle import AttemptKey, ReplicaView
 from chaos.sim.swarm.plan import Plan
 from chaos.sim.swarm.result import Failure
-from chaos.sim.swarm.targets import both_ways, links_told
-from chaos.sim.swarm.tries import mistried
+from chaos.sim.swarm.targets import both_ways, link_names
+from chaos.sim.swarm.tries import check_restarts
 
-CALM_S: Final = 1.5
+QUIET_WINDOW_S: Final = 1.5
 """The length of one observation window in the quiescence check."""
-CALM_ENTRIES: Final = 16
+QUIET_ENTRIES_MAX: Final = 16
 """Maximum entries committed per window in a quiescent cluster. Batch jobs may still finish and restart."""
-CALM_LOOKS: Final = 12
+QUIET_WINDOWS_MAX: Final = 12
 """Maximum number of windows. Under a quota, pending jobs can take a while to run in turn."""
-DISKS_JUDGED_S: Final = 5.5
+DISK_CHECK_S: Final = 5.5
 """Disk health is evaluated every five seconds, so a leader may transfer this long after its disk was last slow."""
 RECOVERY_S: Final = 80.0
 """Recovery time allowed on top of four leases. It covers the one-minute pause after mass node loss, TCP retransmission
 and restart backoff.
 """
 POLL_S: Final = 0.25
-FOUNDED_S: Final = 20.0
-HAND_OVER_S: Final = 20.0
+BOOTSTRAP_S: Final = 20.0
+TRANSFER_S: Final = 20.0
 """Time allowed for a leadership transfer. A replica that lost its disk may have to catch up first."""
 FROZEN: Final = "frozen"
 
 
-class ObservableCluster(Stage, Protocol):
+class ObservableCluster(FaultTarget, Protocol):
     """The cluster operations that the phases need."""
 
     def views(self, names: Iterable[str]) -> Sequence[ReplicaView]:
         """Return views of those named replicas that are running."""
         ...
 
-    def processes(self) -> Mapping[str, Mapping[Key, Program]]:
+    def processes(self) -> Mapping[str, Mapping[AttemptKey, RunningProcess]]:
         """Return the processes on each node according to its simulated kernel."""
         ...
 
@@ -68,7 +75,7 @@ class ObservableCluster(Stage, Protocol):
         ...
 
 
-class Caller(Protocol):
+class Workload(Protocol):
     """A workload that runs during the safety phase."""
 
     async def run(self) -> None:
@@ -86,29 +93,29 @@ class Phases:
     def __init__(
         self,
         plan: Plan,
-        stage: ObservableCluster,
+        cluster: ObservableCluster,
         clients: Clients,
-        callers: Sequence[Caller],
-        injector: Injector,
-        guests: Guests,
-        undertaker: Undertaker,
+        workloads: Sequence[Workload],
+        nemesis: Nemesis,
+        membership: MembershipWorkload,
+        node_loss: NodeLossWorkload,
         trace: Emitter,
     ) -> None:
         self._plan = plan
-        self._company = company_of(plan.profile, plan.load)
-        self._stage = stage
+        self._affinity = affinity_model(plan.profile, plan.load)
+        self._cluster = cluster
         self._clients = clients
-        self._callers = callers
-        self._injector = injector
-        self._guests = guests
-        self._undertaker = undertaker
+        self._workloads = workloads
+        self._nemesis = nemesis
+        self._membership = membership
+        self._node_loss = node_loss
         self._trace = trace
         self.failures: list[Failure] = []
 
     async def run(self) -> None:
         """Run all phases. The cluster must already be started."""
         profile = self._plan.profile
-        if not await self._holds("bootstrap", profile.replica_names, profile.agent_names, FOUNDED_S):
+        if not await self._converges("bootstrap", profile.replica_names, profile.agent_names, BOOTSTRAP_S):
             return
         await self._safety()
         await self._recovery()
@@ -117,169 +124,173 @@ class Phases:
     async def _safety(self) -> None:
         self._mark("safety")
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._injector.run(self._plan.faults))
-            for caller in (*self._callers, self._undertaker):
-                group.create_task(caller.run())
+            group.create_task(self._nemesis.run(self._plan.faults))
+            for workload in (*self._workloads, self._node_loss):
+                group.create_task(workload.run())
 
     async def _recovery(self) -> None:
         """Heal the core, keep the other machines broken and require the core to recover."""
         plan = self._plan
-        left = [name for name, how in plan.rest if how == "left"]
-        self._injector.end_all(keep=left)
-        for name, how in plan.rest:
-            self._freeze(name, how)
+        left = [name for name, mode in plan.rest if mode == "left"]
+        self._nemesis.heal_all(keep=left)
+        for name, mode in plan.rest:
+            self._freeze(name, mode)
         self._mark("recovery", core=list(plan.core), rest=[list(each) for each in plan.rest])
         replicas = [name for name in plan.core if name in plan.profile.replica_names]
-        agents = [name for name in plan.core if name in plan.living]
-        await self._holds("core-recovery", replicas, agents, self._patience_s())
+        agents = [name for name in plan.core if name in plan.surviving_agents]
+        await self._converges("core-recovery", replicas, agents, self._recovery_timeout_s())
         if not await self._clients.probe("probe-core"):
             self._fail("core-recovery", "the core does not acknowledge a write")
 
     async def _end(self) -> None:
         """Heal everything and run the final checks."""
         profile = self._plan.profile
-        self._injector.end_all()
-        for name, how in self._plan.rest:
-            self._thaw(name, how)
+        self._nemesis.heal_all()
+        for name, mode in self._plan.rest:
+            self._thaw(name, mode)
         self._mark("end")
-        if not await self._guests.settled(self._patience_s()):
+        if not await self._membership.settled(self._recovery_timeout_s()):
             self._fail("full-recovery", "the temporary replica is still a member")
-        if not await self._undertaker.settled(self._patience_s()):
+        if not await self._node_loss.settled(self._recovery_timeout_s()):
             self._fail("full-recovery", "the cluster did not accept the report of a permanently lost node")
-        healed = await self._holds("full-recovery", profile.replica_names, self._plan.living, self._patience_s())
+        healed = await self._converges(
+            "full-recovery", profile.replica_names, self._plan.surviving_agents, self._recovery_timeout_s()
+        )
         if healed and self._plan.successor:
-            await self._hand_over(self._plan.successor)
+            await self._transfer_leadership(self._plan.successor)
         await self._clients.resolve_unknown()
-        if healed and await self._holds(
-            "final-state", profile.replica_names, self._plan.living, self._patience_s(), at_end=True
+        if healed and await self._converges(
+            "final-state", profile.replica_names, self._plan.surviving_agents, self._recovery_timeout_s(), at_end=True
         ):
-            await self._calm()
+            await self._check_quiescence()
         self._mark("over")
 
-    async def _hand_over(self, to: str) -> None:
+    async def _transfer_leadership(self, to: str) -> None:
         """Transfer leadership to a replica. In a healed cluster this must work for any voter."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + HAND_OVER_S
+        deadline = loop.time() + TRANSFER_S
         call = Call(0, "transfer-leader", to, "successor", to)
-        while not await self._clients.carry_out(call):
+        while not await self._clients.execute(call):
             if loop.time() > deadline:
-                self._fail("leader-transfer", f"leadership was not transferred to {to} within {HAND_OVER_S:g} s")
+                self._fail("leader-transfer", f"leadership was not transferred to {to} within {TRANSFER_S:g} s")
                 return
             await asyncio.sleep(POLL_S)
 
-    async def _calm(self) -> None:
+    async def _check_quiescence(self) -> None:
         """Check that the healed cluster holds no more elections and that its log stops growing quickly.
 
         Requests delayed by a partition may arrive in one burst, so a busy window is followed by another one.
         """
         if any(fault.kind == "slow-disk" for fault in self._plan.faults):
-            await asyncio.sleep(DISKS_JUDGED_S)
+            await asyncio.sleep(DISK_CHECK_S)
         before = self._terms()
-        for _ in range(CALM_LOOKS):
+        for _ in range(QUIET_WINDOWS_MAX):
             applied = self._applied()
-            await asyncio.sleep(CALM_S)
+            await asyncio.sleep(QUIET_WINDOW_S)
             after, entries = self._terms(), self._applied() - applied
             if after != before:
-                self._fail("quiescence", f"terms changed from {before} to {after} within {CALM_S:g} s without a fault")
+                self._fail(
+                    "quiescence", f"terms changed from {before} to {after} within {QUIET_WINDOW_S:g} s without a fault"
+                )
                 return
-            if entries <= CALM_ENTRIES:
+            if entries <= QUIET_ENTRIES_MAX:
                 return
-        self._fail("quiescence", f"{entries} entries were committed in {CALM_S:g} s without a call or a fault")
+        self._fail("quiescence", f"{entries} entries were committed in {QUIET_WINDOW_S:g} s without a call or a fault")
 
     def _terms(self) -> dict[str, int]:
-        return {view.name: view.term for view in self._stage.views(self._plan.profile.replica_names)}
+        return {view.name: view.term for view in self._cluster.views(self._plan.profile.replica_names)}
 
     def _applied(self) -> int:
-        return max(view.applied_index for view in self._stage.views(self._plan.profile.replica_names))
+        return max(view.applied_index for view in self._cluster.views(self._plan.profile.replica_names))
 
-    def _patience_s(self) -> float:
+    def _recovery_timeout_s(self) -> float:
         lease_s = self._plan.profile.lease.duration_ms / 1000
         return RECOVERY_S + 4 * lease_s
 
     # -- machines outside the core --------------------------------------------------------------
 
-    def _freeze(self, name: str, how: str) -> None:
-        stage = self._stage
+    def _freeze(self, name: str, mode: str) -> None:
+        cluster = self._cluster
         args: dict[str, Any] = {}
-        match how:
+        match mode:
             case "left":
                 return  # it keeps the faults it already has
             case "off":
-                stage.power_off(name)
+                cluster.power_off(name)
                 args = {"fault": "power-agent"}
             case "paused":
-                stage.pause(name)
+                cluster.pause(name)
             case "cut":
-                pairs = both_ways([name], [each for each in (*stage.replicas, *stage.agents) if each != name])
-                stage.impair(f"{FROZEN}-{name}", pairs, CUT)
-                args = {"links": links_told(pairs, stage.agents)}
+                pairs = both_ways([name], [each for each in (*cluster.replicas, *cluster.agents) if each != name])
+                cluster.impair(f"{FROZEN}-{name}", pairs, CUT)
+                args = {"links": link_names(pairs, cluster.agents)}
         self._trace.emit(
-            "fault", id=f"{FROZEN}:{name}", kind={"off": "kill", "paused": "pause", "cut": "isolate"}[how],
+            "fault", id=f"{FROZEN}:{name}", kind={"off": "kill", "paused": "pause", "cut": "isolate"}[mode],
             target=name, args=args, by={"rule": "simulator"},
         )  # fmt: skip
 
-    def _thaw(self, name: str, how: str) -> None:
-        stage = self._stage
-        match how:
+    def _thaw(self, name: str, mode: str) -> None:
+        cluster = self._cluster
+        match mode:
             case "paused":
-                stage.resume(name)
+                cluster.resume(name)
             case "cut":
-                stage.heal(f"{FROZEN}-{name}")
-        stage.boot(name)
-        if how != "left":
-            self._trace.emit("heal", id=f"{FROZEN}:{name}", kind=how, target=name, args={}, by={"rule": "simulator"})
+                cluster.heal(f"{FROZEN}-{name}")
+        cluster.boot(name)
+        if mode != "left":
+            self._trace.emit("heal", id=f"{FROZEN}:{name}", kind=mode, target=name, args={}, by={"rule": "simulator"})
 
     # -- checks ---------------------------------------------------------------------------------
 
-    async def _holds(
+    async def _converges(
         self, checker: str, replicas: Sequence[str], agents: Sequence[str], within_s: float, *, at_end: bool = False
     ) -> bool:
         """Poll the oracles until they all pass. On timeout, record a failure of `checker`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s
-        wrong = self._wrong(replicas, agents, at_end=at_end)
-        while wrong and loop.time() < deadline:
+        problem = self._first_problem(replicas, agents, at_end=at_end)
+        while problem and loop.time() < deadline:
             await asyncio.sleep(POLL_S)
-            wrong = self._wrong(replicas, agents, at_end=at_end)
-        self._trace.emit("note", text=f"{checker}: {wrong or 'holds'}")
-        if wrong:
-            self._fail(checker, f"after {within_s:.0f} s: {wrong}")
-        return not wrong
+            problem = self._first_problem(replicas, agents, at_end=at_end)
+        self._trace.emit("note", text=f"{checker}: {problem or 'holds'}")
+        if problem:
+            self._fail(checker, f"after {within_s:.0f} s: {problem}")
+        return not problem
 
-    def _wrong(self, replicas: Sequence[str], agents: Sequence[str], *, at_end: bool) -> str:
+    def _first_problem(self, replicas: Sequence[str], agents: Sequence[str], *, at_end: bool) -> str:
         """Return the first problem that an oracle reports, or ""."""
-        stage = self._stage
-        views = stage.views(replicas)
-        left = [name for name, how in self._plan.rest if how == "left"]
-        wrong = oracle.leaderless(views, len(replicas), left)
-        if wrong:
-            return wrong
+        cluster = self._cluster
+        views = cluster.views(replicas)
+        left = [name for name, mode in self._plan.rest if mode == "left"]
+        problem = oracle.check_leader(views, len(replicas), left)
+        if problem:
+            return problem
         state = views[0].state
-        questions: list[Callable[[], str]] = [
-            lambda: oracle.sessionless([*views, *stage.views(left)], agents),
-            lambda: oracle.forgotten(state, self._clients.acknowledged, self._clients.files()),
-            lambda: oracle.unfinished(state, agents),
-            lambda: oracle.unplaced(state, agents, stage.wall_ms(), self._company),
-            lambda: oracle.unlike(views),
+        checks: list[Callable[[], str]] = [
+            lambda: oracle.check_sessions([*views, *cluster.views(left)], agents),
+            lambda: oracle.check_acknowledged_writes(state, self._clients.acknowledged, self._clients.job_files()),
+            lambda: oracle.check_no_transient_attempts(state, agents),
+            lambda: oracle.check_placement(state, agents, cluster.wall_ms(), self._affinity),
+            lambda: oracle.check_replicas_equal(views),
         ]
         if at_end:
             nodes = dict(zip(self._plan.profile.agent_names, self._plan.profile.nodes, strict=True))
-            living = {name: cpu for name, cpu in stage.millicores().items() if name in self._plan.living}
-            even = all(fault.kind != "clock-step" for fault in self._plan.faults)
-            questions += [
-                lambda: oracle.strays(state, stage.processes()),
-                lambda: oracle.undrained(state),
-                lambda: oracle.stranded(state),
-                lambda: oracle.leaked(state),
-                lambda: oracle.locked(state),
-                lambda: mistried(state, wall_is_even=even),
-                lambda: outdated(state, stage.processes(), self._clients.files()),
-                lambda: overslept(state, self._clients.files(), stage.wall_ms()),
-                lambda: crowded(stage.processes(), self._clients.files()),
-                lambda: misplaced(stage.processes(), self._clients.files(), nodes),
-                lambda: misknown(state, living, self._clients.orders()),
+            living = {name: cpu for name, cpu in cluster.millicores().items() if name in self._plan.surviving_agents}
+            no_clock_steps = all(fault.kind != "clock-step" for fault in self._plan.faults)
+            checks += [
+                lambda: oracle.check_processes(state, cluster.processes()),
+                lambda: oracle.check_drains(state),
+                lambda: oracle.check_out_of_service(state),
+                lambda: oracle.check_accounting(state),
+                lambda: oracle.check_locks(state),
+                lambda: check_restarts(state, check_backoff=no_clock_steps),
+                lambda: check_job_specs(state, cluster.processes(), self._clients.job_files()),
+                lambda: check_periodic_runs(state, self._clients.job_files(), cluster.wall_ms()),
+                lambda: check_anti_affinity(cluster.processes(), self._clients.job_files()),
+                lambda: check_node_constraints(cluster.processes(), self._clients.job_files(), nodes),
+                lambda: check_node_records(state, living, self._clients.node_operations()),
             ]
-        return next((wrong for ask in questions if (wrong := ask())), "")
+        return next((problem for check in checks if (problem := check())), "")
 
     def _fail(self, checker: str, detail: str) -> None:
         ref = self._trace.emit("inv", name=checker, ok=False, why=detail)

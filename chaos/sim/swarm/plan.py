@@ -10,9 +10,9 @@ from msgspec import Struct
 from chaos.sim.swarm.errands import BackupRequest, NodeLoss, Watch, draw_backup, draw_node_loss, draw_watch
 from chaos.sim.swarm.kinds import Fault
 from chaos.sim.swarm.load import Call, draw_load
-from chaos.sim.swarm.lock_load import Use, draw_locks
+from chaos.sim.swarm.lock_load import LockUse, draw_locks
 from chaos.sim.swarm.profile import Policy, Profile, Transport, draw_profile, stream
-from chaos.sim.swarm.schedule import draw_faults, losers
+from chaos.sim.swarm.schedule import draw_faults, replicas_losing_data
 from chaos.sim.swarm.vigil_load import FailoverProbe, draw_failover_probes
 
 Frozen = Literal["off", "cut", "paused", "left"]
@@ -33,7 +33,7 @@ class Plan(Struct, frozen=True):
     load: tuple[Call, ...]
     core: tuple[str, ...]
     rest: tuple[tuple[str, Frozen], ...]
-    locks: tuple[Use, ...] = ()
+    locks: tuple[LockUse, ...] = ()
     failover_probes: tuple[FailoverProbe, ...] = ()
     successor: str = ""
     """The replica to transfer leadership to after everything is healed, or "" for no transfer."""
@@ -42,7 +42,7 @@ class Plan(Struct, frozen=True):
     backup: BackupRequest | None = None
 
     @property
-    def living(self) -> tuple[str, ...]:
+    def surviving_agents(self) -> tuple[str, ...]:
         """The agents that are not permanently lost."""
         return tuple(name for name in self.profile.agent_names if self.node_loss is None or name != self.node_loss.node)
 
@@ -86,26 +86,26 @@ def draw_core(profile: Profile, faults: tuple[Fault, ...]) -> tuple[str, ...]:
     Replicas that lose their disk cannot vote until they rejoin, so they are excluded. `make_survivable` leaves enough
     others.
     """
-    dice = stream(profile.seed, "core")
-    lost = losers(faults)
-    whole = [name for name in profile.replica_names if name not in lost]
+    rng = stream(profile.seed, "core")
+    lost = replicas_losing_data(faults)
+    intact = [name for name in profile.replica_names if name not in lost]
     majority = len(profile.replicas) // 2 + 1
-    replicas = dice.sample(whole, dice.randint(majority, len(whole)))
-    agents = dice.sample(profile.agent_names, dice.randint((len(profile.agents) + 1) // 2, len(profile.agents)))
+    replicas = rng.sample(intact, rng.randint(majority, len(intact)))
+    agents = rng.sample(profile.agent_names, rng.randint((len(profile.agents) + 1) // 2, len(profile.agents)))
     return (*sorted(replicas), *sorted(agents))
 
 
 def draw_rest(profile: Profile, core: tuple[str, ...]) -> tuple[tuple[str, Frozen], ...]:
     """Draw the state of each machine outside the core during the recovery phase."""
-    dice = stream(profile.seed, "rest")
-    everybody = (*profile.replica_names, *profile.agent_names)
-    return tuple((name, dice.choice(_FROZEN)) for name in everybody if name not in core)
+    rng = stream(profile.seed, "rest")
+    machines = (*profile.replica_names, *profile.agent_names)
+    return tuple((name, rng.choice(_FROZEN)) for name in machines if name not in core)
 
 
 def draw_successor(profile: Profile) -> str:
     """Maybe pick a replica for the final leadership transfer."""
-    dice = stream(profile.seed, "successor")
-    return dice.choice(profile.replica_names) if dice.randrange(100) < SUCCESSOR_PERCENT else ""
+    rng = stream(profile.seed, "successor")
+    return rng.choice(profile.replica_names) if rng.randrange(100) < SUCCESSOR_PERCENT else ""
 
 
 def plan_to_builtins(plan: Plan) -> dict[str, Any]:

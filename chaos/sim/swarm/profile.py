@@ -31,30 +31,30 @@ DEVICES_PERCENT: Final = 25
 MIB: Final = 1 << 20
 
 
-class Spread(Struct, frozen=True, array_like=True):
+class Range(Struct, frozen=True, array_like=True):
     """An inclusive range to draw from uniformly."""
 
-    least: int
-    most: int
+    low: int
+    high: int
 
 
-class ClockShape(Struct, frozen=True):
+class ClockProfile(Struct, frozen=True):
     """A machine's initial wall clock offset and clock drift."""
 
     offset_ms: int
     rate_ppm: int
 
 
-class MachineShape(Struct, frozen=True):
+class MachineProfile(Struct, frozen=True):
     """One machine. With `torn`, a power loss keeps a random part of the unsynced writes."""
 
     name: str
-    clock: ClockShape
-    sync_us: Spread
+    clock: ClockProfile
+    sync_us: Range
     torn: bool
 
 
-class NodeShape(Struct, frozen=True):
+class NodeProfile(Struct, frozen=True):
     """A worker node's capacity, labels, taints and pool."""
 
     cpu_millicores: int
@@ -67,7 +67,7 @@ class NodeShape(Struct, frozen=True):
     """The amount of the extended resource `FPGA`."""
 
 
-class RaftShape(Struct, frozen=True):
+class RaftProfile(Struct, frozen=True):
     """Raft settings."""
 
     election_timeout_ms: int
@@ -79,7 +79,7 @@ class RaftShape(Struct, frozen=True):
     read_lease_ms: int = 0
 
 
-class LeaseShape(Struct, frozen=True):
+class LeaseProfile(Struct, frozen=True):
     """Node lease settings."""
 
     duration_ms: int
@@ -94,13 +94,13 @@ class Profile(Struct, frozen=True):
     seed: int
     transport: Transport
     policy: Policy
-    replicas: tuple[MachineShape, ...]
-    agents: tuple[MachineShape, ...]
-    nodes: tuple[NodeShape, ...]
+    replicas: tuple[MachineProfile, ...]
+    agents: tuple[MachineProfile, ...]
+    nodes: tuple[NodeProfile, ...]
     """One for each of `agents`."""
-    raft: RaftShape
-    lease: LeaseShape
-    latency_us: Spread
+    raft: RaftProfile
+    lease: LeaseProfile
+    latency_us: Range
     loss_permille: int
     """Baseline segment loss on every link, without any fault."""
     safety_ms: int
@@ -138,40 +138,40 @@ def draw_profile(seed: int, transport: Transport | None = None) -> Profile:
         policy=stream(seed, "policy").choice(("fifo", "random", "random", "pct")),
         replicas=_machines(stream(seed, "replicas"), "n", replicas, lease),
         agents=_machines(stream(seed, "agents"), "a", agents, lease),
-        nodes=_equipped(stream(seed, "devices"), _pooled(stream(seed, "pools"), _nodes(stream(seed, "nodes"), agents))),
+        nodes=_assign_devices(
+            stream(seed, "devices"), _assign_pools(stream(seed, "pools"), _nodes(stream(seed, "nodes"), agents))
+        ),
         raft=raft,
         lease=lease,
-        latency_us=Spread(5_000, 30_000) if slow else Spread(200, 200 + network.randrange(3_000)),
+        latency_us=Range(5_000, 30_000) if slow else Range(200, 200 + network.randrange(3_000)),
         loss_permille=network.choice((0, 0, 0, 2, 10)),
         safety_ms=stream(seed, "length").randint(13_200, 14_800),
     )
 
 
-def _machines(dice: Random, letter: str, count: int, lease: LeaseShape) -> tuple[MachineShape, ...]:
+def _machines(rng: Random, letter: str, count: int, lease: LeaseProfile) -> tuple[MachineProfile, ...]:
     """Draw machines whose clocks drift apart by no more than the lease settings allow."""
     half = lease.drift_ppm // 2
     return tuple(
-        MachineShape(
+        MachineProfile(
             name=f"{letter}{number}",
-            clock=ClockShape(
-                offset_ms=dice.choice((0, 0, dice.randint(-500, 500))), rate_ppm=dice.randint(-half, half)
-            ),
-            sync_us=Spread(100, dice.choice((400, 2_000, 8_000))),
-            torn=dice.random() < 0.5,
+            clock=ClockProfile(offset_ms=rng.choice((0, 0, rng.randint(-500, 500))), rate_ppm=rng.randint(-half, half)),
+            sync_us=Range(100, rng.choice((400, 2_000, 8_000))),
+            torn=rng.random() < 0.5,
         )
         for number in range(1, count + 1)
     )
 
 
-def _nodes(dice: Random, count: int) -> tuple[NodeShape, ...]:
+def _nodes(rng: Random, count: int) -> tuple[NodeProfile, ...]:
     """Draw nodes. The first two are never tainted, so that unconstrained jobs can always be placed."""
     shapes = []
     for number in range(count):
-        special = number >= 2 and dice.random() < 0.3
+        special = number >= 2 and rng.random() < 0.3
         shapes.append(
-            NodeShape(
-                cpu_millicores=dice.choice((2_000, 4_000, 8_000)),
-                memory_bytes=dice.choice((2, 4, 8)) * 1024 * MIB,
+            NodeProfile(
+                cpu_millicores=rng.choice((2_000, 4_000, 8_000)),
+                memory_bytes=rng.choice((2, 4, 8)) * 1024 * MIB,
                 labels={"zone": ZONES[number % len(ZONES)]},
                 taints=(SPECIAL_TAINT,) if special else (),
             )
@@ -179,36 +179,36 @@ def _nodes(dice: Random, count: int) -> tuple[NodeShape, ...]:
     return tuple(shapes)
 
 
-def _pooled(dice: Random, nodes: tuple[NodeShape, ...]) -> tuple[NodeShape, ...]:
+def _assign_pools(rng: Random, nodes: tuple[NodeProfile, ...]) -> tuple[NodeProfile, ...]:
     """Maybe move some nodes, other than the first two, to a second pool."""
-    others = [number >= 2 and dice.randrange(100) < OTHER_POOL_PERCENT for number in range(len(nodes))]
+    others = [number >= 2 and rng.randrange(100) < OTHER_POOL_PERCENT for number in range(len(nodes))]
     return tuple(replace(node, pool=OTHER_POOL) if other else node for node, other in zip(nodes, others, strict=True))
 
 
-def _equipped(dice: Random, nodes: tuple[NodeShape, ...]) -> tuple[NodeShape, ...]:
+def _assign_devices(rng: Random, nodes: tuple[NodeProfile, ...]) -> tuple[NodeProfile, ...]:
     """Maybe give some nodes devices, fewer than the workload requests."""
-    if dice.randrange(100) >= DEVICES_PERCENT:
+    if rng.randrange(100) >= DEVICES_PERCENT:
         return nodes
-    return tuple(replace(node, gpus=dice.choice((0, 1, 2)), fpgas=dice.choice((0, 1, 3))) for node in nodes)
+    return tuple(replace(node, gpus=rng.choice((0, 1, 2)), fpgas=rng.choice((0, 1, 3))) for node in nodes)
 
 
-def _raft(dice: Random, reads: Random) -> RaftShape:
-    return RaftShape(
+def _raft(rng: Random, reads: Random) -> RaftProfile:
+    return RaftProfile(
         read_lease_ms=reads.choice((0, 0, 0, 1_500, 6_000)),
-        election_timeout_ms=dice.choice((800, 1_200, 1_600, 2_400)),
-        snapshot_entries=dice.choice((48, 96, 192, 50_000)),
-        snapshot_catchup_entries=dice.choice((0, 8, 32)),
-        segment_bytes=dice.choice((1 << 16, 1 << 17)),
-        snapshot_chunk_bytes=dice.choice((1 << 10, 1 << 12, 256 << 10)),
-        max_inflight_messages=dice.choice((1, 4, 8)),
+        election_timeout_ms=rng.choice((800, 1_200, 1_600, 2_400)),
+        snapshot_entries=rng.choice((48, 96, 192, 50_000)),
+        snapshot_catchup_entries=rng.choice((0, 8, 32)),
+        segment_bytes=rng.choice((1 << 16, 1 << 17)),
+        snapshot_chunk_bytes=rng.choice((1 << 10, 1 << 12, 256 << 10)),
+        max_inflight_messages=rng.choice((1, 4, 8)),
     )
 
 
-def _lease(dice: Random) -> LeaseShape:
-    duration_ms = dice.choice((2_500, 3_500, 4_500, 6_000))
-    return LeaseShape(
+def _lease(rng: Random) -> LeaseProfile:
+    duration_ms = rng.choice((2_500, 3_500, 4_500, 6_000))
+    return LeaseProfile(
         duration_ms=duration_ms,
-        drift_ppm=dice.choice((1_000, 10_000)),
-        delta_ms=dice.choice((200, 500)),
+        drift_ppm=rng.choice((1_000, 10_000)),
+        delta_ms=rng.choice((200, 500)),
         heartbeat_ms=duration_ms // 3,
     )

@@ -28,7 +28,7 @@ class FailedSeed(Struct, frozen=True):
     """The command for a smaller run that fails the same checker, or ""."""
 
 
-class Compared(Struct, frozen=True):
+class DeterminismCheck(Struct, frozen=True):
     """The determinism check: how many seeds were rerun in another process, and which produced a different trace."""
 
     seeds: int
@@ -53,7 +53,7 @@ class Report(Struct, frozen=True):
     medians: dict[str, float]
     ranges: dict[str, tuple[float, float]]
     transports: dict[str, int]
-    compared: Compared | None = None
+    compared: DeterminismCheck | None = None
     interrupted: bool = False
 
     @property
@@ -67,7 +67,7 @@ class Report(Struct, frozen=True):
         return self.ok and bool(self.unknown)
 
 
-class Tally:
+class ReportBuilder:
     """Accumulate results during a campaign. It keeps no traces, so memory use stays small."""
 
     def __init__(self, repro: Callable[[SeedResult], str]) -> None:
@@ -110,7 +110,7 @@ class Tally:
         if result.digest:
             self.digests[result.seed] = result.digest
 
-    def report(self, wall_s: float, *, compared: Compared | None = None, interrupted: bool = False) -> Report:
+    def report(self, wall_s: float, *, compared: DeterminismCheck | None = None, interrupted: bool = False) -> Report:
         """Build the report."""
         sizes = {name: values for name, values in self._sizes.items() if values}
         never = [name for name, count in sorted(self._sometimes.items()) if not count]
@@ -143,15 +143,14 @@ def as_json(report: Report) -> dict[str, Any]:
     return built
 
 
-def in_words(report: Report) -> list[str]:
+def format_report(report: Report) -> list[str]:
     """Format the report as lines of text."""
     lines = [
         f"{report.seeds} seeds, {report.events} events, {report.virtual_s:.0f} virtual seconds "
         f"in {report.wall_s:.1f} s ({_speed(report)} times real time)"
     ]
     lines += [
-        f"  {name}: median {report.medians[name]:g}, {least:g} to {most:g}"
-        for name, (least, most) in report.ranges.items()
+        f"  {name}: median {report.medians[name]:g}, {low:g} to {high:g}" for name, (low, high) in report.ranges.items()
     ]
     lines.append("  transports: " + ", ".join(f"{name} {count}" for name, count in report.transports.items()))
     if report.compared is not None:

@@ -7,7 +7,7 @@ from chaos.sim.swarm.plan import Plan
 from chaos.sim.swarm.profile import Policy, Transport
 
 
-class Wanted:
+class RunOptions:
     """Command-line options that modify a seed's run: mutations, transport, a subset of faults and scheduling policy."""
 
     def __init__(
@@ -23,34 +23,34 @@ class Wanted:
         self.faults = faults
         self.policy = policy
 
-    def applied(self, plan: Plan) -> Plan:
+    def apply(self, plan: Plan) -> Plan:
         """Return the plan with the selected faults and scheduling policy.
 
         Raises:
             ScenarioInvalid: A fault index is out of range.
         """
         if self.faults is not None:
-            beyond = [number for number in self.faults if number >= len(plan.faults)]
-            if beyond:
+            out_of_range = [number for number in self.faults if number >= len(plan.faults)]
+            if out_of_range:
                 raise ScenarioInvalid(
-                    f"seed {plan.seed} has no fault number {beyond[0]}",
+                    f"seed {plan.seed} has no fault number {out_of_range[0]}",
                     hint=f"`skerry sim --seed {plan.seed} --plan` lists its {len(plan.faults)} faults, numbered from 0",
                 )
             plan = plan.with_faults(tuple(plan.faults[number] for number in self.faults))
         return plan.with_policy(self.policy) if self.policy is not None else plan
 
-    def line(self, seed: int) -> str:
+    def repro_command(self, seed: int) -> str:
         """Return the ``skerry sim`` command that reproduces this run."""
-        words = ["skerry", "sim", "--seed", str(seed)]
+        arguments = ["skerry", "sim", "--seed", str(seed)]
         for name in self.breaks:
-            words += ["--break", name]
+            arguments += ["--break", name]
         if self.transport is not None:
-            words += ["--transport", self.transport]
+            arguments += ["--transport", self.transport]
         if self.faults is not None:
-            words += ["--faults", ",".join(map(str, self.faults)) or "none"]
+            arguments += ["--faults", ",".join(map(str, self.faults)) or "none"]
         if self.policy is not None:
-            words += ["--policy", self.policy]
-        return " ".join(words)
+            arguments += ["--policy", self.policy]
+        return " ".join(arguments)
 
 
 def parse_faults(text: str | None) -> tuple[int, ...] | None:

@@ -9,31 +9,31 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.breaks import in_force
+from chaos.breaks import apply_mutations
 from chaos.sim.api import SimApi
-from chaos.sim.cluster import Ended, SimCluster
+from chaos.sim.cluster import UnexpectedExit, SimCluster
 from chaos.sim.direct import DirectClient
 from chaos.sim.host import ProcessHost
 from chaos.sim.links import US
 from chaos.sim.quiet import quiet_log
 from chaos.sim.recording import Recording
 from chaos.sim.report import Deadlock, Livelock
-from chaos.sim.swarm.backups import Saver, unsound
-from chaos.sim.swarm.burials import Undertaker
-from chaos.sim.swarm.campaign import Run
+from chaos.sim.swarm.backups import BackupWorkload, check_backup
+from chaos.sim.swarm.burials import NodeLossWorkload
+from chaos.sim.swarm.campaign import RunPlan
 from chaos.sim.swarm.clients import Clients
-from chaos.sim.swarm.company import company_of, misjoined
+from chaos.sim.swarm.company import affinity_model, check_affinity
 from chaos.sim.swarm.configs import API_TOKEN, TRACE, api_address
-from chaos.sim.swarm.followers import Follower, Reads, Stretch, missed
-from chaos.sim.swarm.guests import Guests
-from chaos.sim.swarm.injector import Injector
-from chaos.sim.swarm.knobs import HASTY, turned
-from chaos.sim.swarm.load import CRAMPED, job_names
-from chaos.sim.swarm.lockers import Lockers
+from chaos.sim.swarm.followers import EventWatcher, OpenStream, EventRange, check_watch
+from chaos.sim.swarm.guests import MembershipWorkload
+from chaos.sim.swarm.injector import Nemesis
+from chaos.sim.swarm.knobs import FAST_DEFRAG, override_knobs
+from chaos.sim.swarm.load import DEFRAG_BLOCKED_JOB, job_names
+from chaos.sim.swarm.lockers import LockWorkload
 from chaos.sim.swarm.phases import Phases
 from chaos.sim.swarm.plan import Plan
 from chaos.sim.swarm.result import Failure, SeedResult
-from chaos.sim.swarm.situations import situations
+from chaos.sim.swarm.situations import coverage_reached
 from chaos.sim.swarm.vigils import FailoverWorkload
 from chaos.sim.world import World
 from chaos.trace.check import check_trace
@@ -45,12 +45,12 @@ GIVEN_UP: Final = "was given up"
 OWN_CHECKERS: Final = frozenset({"internal-assertions"})
 """Ignored here, because it repeats the failures that the phases already reported."""
 
-Seen = tuple[list[Failure], list[Stretch], int, int]
+Observations = tuple[list[Failure], list[EventRange], int, int]
 """(failures found during the run, the event watcher's ranges, loop steps, virtual milliseconds)"""
 
 
 @contextmanager
-def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[Run]:
+def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[RunPlan]:
     """Yield a function that runs plans, with the named mutations applied inside the context.
 
     Args:
@@ -65,7 +65,7 @@ def runner(breaks: Iterable[str] = (), *, out: Path | None = None) -> Iterator[R
     gc.collect()
     gc.freeze()  # exclude existing objects from the collection after each seed
     try:
-        with quiet_log(), in_force(names):
+        with quiet_log(), apply_mutations(names):
             yield run
     finally:
         gc.unfreeze()
@@ -80,27 +80,31 @@ def run_plan(plan: Plan, *, digest: bool = False, out: Path | None = None, break
         profile.seed,
         policy=profile.policy,
         transport=profile.transport,
-        latency_ns=(profile.latency_us.least * US, profile.latency_us.most * US),
+        latency_ns=(profile.latency_us.low * US, profile.latency_us.high * US),
         loss=profile.loss_permille / 1000,
         recording=recording,
     )
-    hasty = HASTY if CRAMPED in job_names(plan.load) else ()
-    with turned(plan.seed, *hasty), world:
-        seen = _carry_out(world, plan)
+    extra_knobs = FAST_DEFRAG if DEFRAG_BLOCKED_JOB in job_names(plan.load) else ()
+    with override_knobs(plan.seed, *extra_knobs), world:
+        observations = _simulate(world, plan)
         if out is not None:
             recording.write(out)
-        result = _judged(plan, recording, seen, digest=digest)
-        recording.forget()  # makes the final garbage collection cheaper
+        result = _check_run(plan, recording, observations, digest=digest)
+        recording.clear()  # makes the final garbage collection cheaper
     return result
 
 
-def _judged(plan: Plan, recording: Recording, seen: Seen, *, digest: bool) -> SeedResult:
+def _check_run(plan: Plan, recording: Recording, observations: Observations, *, digest: bool) -> SeedResult:
     """Run the checkers on the trace, and combine their findings with the failures from the run."""
-    failures, told, steps, virtual_ms = seen
-    trace = trace_of(recording.lives)
+    failures, event_ranges, steps, virtual_ms = observations
+    trace = trace_of(recording.records_by_process)
     found = check_trace(trace).invariants
-    failures = [*failures, *misjoined(trace, company_of(plan.profile, plan.load)), *missed(trace, told)]
-    judged = [
+    failures = [
+        *failures,
+        *check_affinity(trace, affinity_model(plan.profile, plan.load)),
+        *check_watch(trace, event_ranges),
+    ]
+    violations = [
         Failure(each.name, each.detail, each.refs)
         for each in found
         if each.ok is False and each.name not in OWN_CHECKERS
@@ -108,9 +112,9 @@ def _judged(plan: Plan, recording: Recording, seen: Seen, *, digest: bool) -> Se
     return SeedResult(
         seed=plan.seed,
         transport=plan.profile.transport,
-        failures=(*failures, *judged),
+        failures=(*failures, *violations),
         unknown=tuple(each.name for each in found if each.ok is not False and GIVEN_UP in each.detail),
-        sometimes=situations(trace),
+        sometimes=coverage_reached(trace),
         events=recording.events,
         steps=steps,
         virtual_ms=virtual_ms,
@@ -122,58 +126,61 @@ def _judged(plan: Plan, recording: Recording, seen: Seen, *, digest: bool) -> Se
     )
 
 
-def _carry_out(world: World, plan: Plan) -> Seen:
-    desk = world.host(CLIENT)
+def _simulate(world: World, plan: Plan) -> Observations:
+    client_host = world.host(CLIENT)
     failures: list[Failure] = []
-    ended: list[Ended] = []
-    told: list[Stretch] = []
+    unexpected_exits: list[UnexpectedExit] = []
+    event_ranges: list[EventRange] = []
 
     async def main(machine: ProcessHost) -> None:
         trace = machine.tracer(CLIENT, TRACE, roll_bytes=1 << 30, heartbeat_sample=0, meta={"role": "client"})
         cluster = SimCluster(world, plan.profile, trace)
-        cluster.ended = ended
+        cluster.unexpected_exits = unexpected_exits
         # pooled connections could all be stale after a power loss
         async with machine.network.client(reuse=False) as client:
             api = SimApi(client, {name: api_address(name) for name in cluster.replicas}, API_TOKEN)
-            clients, guests = Clients(plan.load, api, trace), Guests(api, cluster)
-            lockers = Lockers(plan.locks, api, trace, machine.clock.now_ns)
+            clients, membership = Clients(plan.load, api, trace), MembershipWorkload(api, cluster)
+            locks = LockWorkload(plan.locks, api, trace, machine.clock.now_ns)
             failover = FailoverWorkload(plan.failover_probes, clients, cluster.replicas, cluster.leader)
-            injector, undertaker = Injector(cluster, trace, guests), Undertaker(plan.node_loss, api, cluster, trace)
-            saver = Saver(plan.backup, clients, cluster.replicas, _reads(world))
-            callers = (clients, lockers, failover, saver)
-            phases = Phases(plan, cluster, clients, callers, injector, guests, undertaker, trace)
-            follower = Follower(plan.watch, cluster.replicas, _reads(world))
-            following = asyncio.create_task(follower.run())
+            nemesis, node_loss = (
+                Nemesis(cluster, trace, membership),
+                NodeLossWorkload(plan.node_loss, api, cluster, trace),
+            )
+            backups = BackupWorkload(plan.backup, clients, cluster.replicas, _stream_opener(world))
+            workloads = (clients, locks, failover, backups)
+            phases = Phases(plan, cluster, clients, workloads, nemesis, membership, node_loss, trace)
+            watcher = EventWatcher(plan.watch, cluster.replicas, _stream_opener(world))
+            watching = asyncio.create_task(watcher.run())
             cluster.start()
             try:
                 await phases.run()
             finally:
-                following.cancel()
-                told.extend(follower.stretches)
-                failures.extend([*phases.failures, *unsound(saver.saved, clients.files(), plan.load)])
+                watching.cancel()
+                event_ranges.extend(watcher.ranges)
+                failures.extend([*phases.failures, *check_backup(backups.saved, clients.job_files(), plan.load)])
 
-    process = desk.spawn("clients", main)
+    process = client_host.spawn("clients", main)
     try:
-        world.run(_ended(process.exited))
+        world.run(_wait_for(process.exited))
     except (Deadlock, Livelock) as error:
         failures.append(Failure("no-deadlock", str(error)))
     except Exception as error:
         failures.append(Failure("harness", f"{type(error).__name__}: {error}"))  # one seed must not end a campaign
     failures[:0] = [
-        Failure("no-unexpected-exit", str(each)) for each in ended
+        Failure("no-unexpected-exit", str(each)) for each in unexpected_exits
     ]  # listed first, as the likely root cause
     failures += [
         Failure("no-uncaught-exception", f"{incarnation}: {message}: {error!r}")
         for _, incarnation, message, error in world.loop.failures
     ]
-    return failures, told, world.loop.steps, world.now_ns // 1_000_000
+    return failures, event_ranges, world.loop.steps, world.now_ns // 1_000_000
 
 
-def _reads(world: World) -> Reads:
+def _stream_opener(world: World) -> OpenStream:
     """Return a function that opens streaming API requests over the direct transport."""
     client, headers = DirectClient(world.network), {"Authorization": f"Bearer {API_TOKEN}"}
     return lambda replica, path: client.stream(api_address(replica), path, headers=headers)
 
 
-async def _ended(exited: asyncio.Future[Any]) -> None:
+async def _wait_for(exited: asyncio.Future[Any]) -> None:
     await exited

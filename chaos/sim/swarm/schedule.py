@@ -4,61 +4,69 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chaos.sim.swarm.kinds import KINDS, LOSING, UNBOUNDED, Fault, abdication, leader_alone, succession
+from chaos.sim.swarm.kinds import (
+    KINDS,
+    DATA_LOSS_KINDS,
+    TIMING_KINDS,
+    Fault,
+    draw_interrupt_transfer,
+    draw_leader_isolation,
+    draw_kill_successor,
+)
 from chaos.sim.swarm.profile import Profile, stream
 
-FAULTS_LEAST: Final = 3
-FAULTS_MOST: Final = 9
-GUEST_ONE_IN: Final = 8
+FAULTS_MIN: Final = 3
+FAULTS_MAX: Final = 9
+ADD_MEMBER_ONE_IN: Final = 8
 """One seed in this many adds a replica. More would slow campaigns down."""
-ALONE_PERCENT: Final = 40
+LEADER_ISOLATION_PERCENT: Final = 40
 """Percentage of seeds that isolate the leader in addition to their other faults, to make logs diverge."""
-SUCCESSION_PERCENT: Final = 25
+KILL_SUCCESSOR_PERCENT: Final = 25
 """Percentage of those isolations that are ``kill-successor`` faults."""
-ABDICATION_PERCENT: Final = 30
+INTERRUPT_TRANSFER_PERCENT: Final = 30
 """Percentage of those isolations that are ``interrupt-transfer`` faults."""
-VISIT_MS: Final = 100
+ADD_MEMBER_DELAY_MS: Final = 100
 """A replica is added this long after the leader is isolated, so that the leader may accept a change it cannot
 commit.
 """
-APART: Final = ("members", "leaders")
+SEPARATE_GROUPS: Final = ("members", "leaders")
 """Fault groups that are drawn separately from the others."""
 
 
 def draw_faults(profile: Profile) -> tuple[Fault, ...]:
     """Draw the fault schedule for the profile's seed from a random subset of the kinds, sorted by start time."""
-    dice = stream(profile.seed, "faults")
-    kinds = dice.sample([name for name in KINDS if KINDS[name].group not in APART], dice.randint(2, 6))
-    count = dice.randint(FAULTS_LEAST, FAULTS_MOST)
+    rng = stream(profile.seed, "faults")
+    kinds = rng.sample([name for name in KINDS if KINDS[name].group not in SEPARATE_GROUPS], rng.randint(2, 6))
+    count = rng.randint(FAULTS_MIN, FAULTS_MAX)
     drawn = [KINDS[name] for name in kinds[:count]]
-    drawn += [KINDS[dice.choice(kinds)] for _ in range(count - len(drawn))]
-    faults = [kind.draw(dice, profile) for kind in drawn]
-    alone = _alone(profile)
-    visits = stream(profile.seed, "members")
-    if visits.randrange(GUEST_ONE_IN) == 0:
-        guest = KINDS["add-member"].draw(visits, profile)
-        at_ms = alone[0].at_ms + VISIT_MS if alone else guest.at_ms
-        faults.append(replace(guest, at_ms=at_ms, for_ms=min(guest.for_ms, profile.safety_ms - at_ms)))
-    faults += alone
+    drawn += [KINDS[rng.choice(kinds)] for _ in range(count - len(drawn))]
+    faults = [kind.draw(rng, profile) for kind in drawn]
+    leader_faults = _leader_faults(profile)
+    members_rng = stream(profile.seed, "members")
+    if members_rng.randrange(ADD_MEMBER_ONE_IN) == 0:
+        add_member = KINDS["add-member"].draw(members_rng, profile)
+        at_ms = leader_faults[0].at_ms + ADD_MEMBER_DELAY_MS if leader_faults else add_member.at_ms
+        faults.append(replace(add_member, at_ms=at_ms, for_ms=min(add_member.for_ms, profile.safety_ms - at_ms)))
+    faults += leader_faults
     position = list(KINDS).index
-    return fair(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
+    return make_survivable(tuple(sorted(faults, key=lambda fault: (fault.at_ms, position(fault.kind)))), profile)
 
 
-def _alone(profile: Profile) -> list[Fault]:
+def _leader_faults(profile: Profile) -> list[Fault]:
     """Maybe draw one fault that isolates the leader."""
-    islands = stream(profile.seed, "islands")
-    if islands.randrange(100) >= ALONE_PERCENT:
+    isolation_rng = stream(profile.seed, "islands")
+    if isolation_rng.randrange(100) >= LEADER_ISOLATION_PERCENT:
         return []
-    heirs = stream(profile.seed, "heirs")
-    share = heirs.randrange(100)
-    if share < SUCCESSION_PERCENT:
-        return [succession(heirs, profile)]
-    if share < SUCCESSION_PERCENT + ABDICATION_PERCENT:
-        return [abdication(heirs, profile)]
-    return [leader_alone(islands, profile)]
+    variant_rng = stream(profile.seed, "heirs")
+    share = variant_rng.randrange(100)
+    if share < KILL_SUCCESSOR_PERCENT:
+        return [draw_kill_successor(variant_rng, profile)]
+    if share < KILL_SUCCESSOR_PERCENT + INTERRUPT_TRANSFER_PERCENT:
+        return [draw_interrupt_transfer(variant_rng, profile)]
+    return [draw_leader_isolation(isolation_rng, profile)]
 
 
-def fair(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
+def make_survivable(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
     """Replace faults that no correct cluster could survive with milder ones.
 
     Only a minority of replicas may lose synced data, once each. Further such faults become power losses. If lease reads
@@ -68,7 +76,7 @@ def fair(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
     victims: list[str] = []
     kept = []
     for fault in faults:
-        if fault.kind in LOSING:
+        if fault.kind in DATA_LOSS_KINDS:
             if fault.nodes[0] in victims or len(victims) >= allowed:
                 fault = Fault("power", fault.at_ms, fault.for_ms, fault.nodes)
             else:
@@ -79,11 +87,11 @@ def fair(faults: tuple[Fault, ...], profile: Profile) -> tuple[Fault, ...]:
     return tuple(kept)
 
 
-def losers(faults: tuple[Fault, ...]) -> tuple[str, ...]:
+def replicas_losing_data(faults: tuple[Fault, ...]) -> tuple[str, ...]:
     """Return the replicas that lose synced data in this schedule."""
-    return tuple(fault.nodes[0] for fault in faults if fault.kind in LOSING)
+    return tuple(fault.nodes[0] for fault in faults if fault.kind in DATA_LOSS_KINDS)
 
 
-def beyond_bounds(faults: tuple[Fault, ...]) -> bool:
+def violates_timing_assumptions(faults: tuple[Fault, ...]) -> bool:
     """Return whether the schedule violates the timing assumptions behind "at most one process per allocation"."""
-    return any(fault.kind in UNBOUNDED for fault in faults)
+    return any(fault.kind in TIMING_KINDS for fault in faults)

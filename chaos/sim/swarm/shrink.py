@@ -21,19 +21,19 @@ def shrink(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], trials_ma
         fails: Runs one trial. It must be deterministic.
         trials_max: After this many trials, return the smallest failing input found so far.
     """
-    return _Shrinking(fails, trials_max).run(tuple(items))
+    return _Shrinker(fails, trials_max).run(tuple(items))
 
 
-class _Shrinking:
+class _Shrinker:
     def __init__(self, fails: Callable[[tuple[T, ...]], bool], trials_max: int) -> None:
         self._fails: Callable[[tuple[object, ...]], bool] = fails  # type: ignore[assignment]
-        self._left = trials_max
+        self._trials_left = trials_max
 
     def run(self, items: tuple[T, ...]) -> tuple[T, ...]:
         parts = 2
         if items and self._still_fails(()):
             return ()
-        while len(items) >= 2 and self._left > 0:
+        while len(items) >= 2 and self._trials_left > 0:
             smaller = self._without_one_part(items, parts)
             if smaller is not None:
                 items, parts = smaller, max(2, min(parts - 1, len(smaller)))
@@ -54,7 +54,7 @@ class _Shrinking:
         return None
 
     def _still_fails(self, items: tuple[T, ...]) -> bool:
-        if self._left <= 0:
+        if self._trials_left <= 0:
             return False
-        self._left -= 1
+        self._trials_left -= 1
         return self._fails(items)

@@ -4,6 +4,6 @@ from chaos.trace.events import Trace
 from chaos.trace.sometimes import sometimes
 
 
-def situations(trace: Trace) -> dict[str, bool]:
+def coverage_reached(trace: Trace) -> dict[str, bool]:
     """Return whether the run reached each coverage point."""
     return {name: count > 0 for name, count in sometimes(trace).items()}

@@ -18,35 +18,35 @@ from typing import Final
 
 import msgspec
 
-from chaos.sim.swarm.report import WEAK_FROM_SEEDS, Compared, Report, in_words
+from chaos.sim.swarm.report import WEAK_FROM_SEEDS, DeterminismCheck, Report, format_report
 
 PART_SEEDS: Final = 500
-ENDED: Final = (0, 1, 6)
+COMPLETED_CODES: Final = (0, 1, 6)
 """Exit codes of a campaign that ran to completion."""
 _report_decoder = msgspec.json.Decoder(Report)
 """Created at import, because two threads that first decode a type at the same time can crash msgspec 0.22."""
 
 
-def soak(folder: Path, seeds: int, first: int = 0, *, part_seeds: int = PART_SEEDS) -> Report:
+def soak(directory: Path, seeds: int, first: int = 0, *, part_seeds: int = PART_SEEDS) -> Report:
     """Run the parts that have no report yet, and return the combined report."""
-    folder.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(parents=True, exist_ok=True)
     starts = range(first, first + seeds, part_seeds)
     sizes = [min(part_seeds, first + seeds - start) for start in starts]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        reports = list(pool.map(lambda start, size: _part(folder, start, size), starts, sizes))
-    total = added(reports)
-    (folder / "report.txt").write_text("\n".join(in_words(total)) + "\n")
+        reports = list(pool.map(lambda start, size: _part(directory, start, size), starts, sizes))
+    total = merge_reports(reports)
+    (directory / "report.txt").write_text("\n".join(format_report(total)) + "\n")
     return total
 
 
-def _part(folder: Path, start: int, seeds: int) -> Report:
+def _part(directory: Path, start: int, seeds: int) -> Report:
     """Run one part unless its report exists, and return the report."""
-    file = folder / f"{start}-{start + seeds - 1}.json"
+    file = directory / f"{start}-{start + seeds - 1}.json"
     if not file.exists():
         command = [sys.executable, "-m", "skerry", "sim", "--from", str(start), "--seeds", str(seeds), "-o", "json"]
         with file.with_suffix(".log").open("wb") as progress:
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=progress, check=False)  # noqa: S603
-        if done.returncode not in ENDED:
+        if done.returncode not in COMPLETED_CODES:
             raise SystemExit(f"the part starting at seed {start} exited with code {done.returncode}; rerun to resume")
         unfinished = file.with_suffix(".part")
         unfinished.write_bytes(done.stdout)
@@ -55,7 +55,7 @@ def _part(folder: Path, start: int, seeds: int) -> Report:
     return _report_decoder.decode(file.read_bytes())
 
 
-def added(parts: Sequence[Report]) -> Report:
+def merge_reports(parts: Sequence[Report]) -> Report:
     """Merge campaign reports. Each median is the median of the parts' medians."""
     sometimes = _sums(part.sometimes for part in parts)
     compared = [part.compared for part in parts if part.compared is not None]
@@ -76,7 +76,9 @@ def added(parts: Sequence[Report]) -> Report:
             for name in names
         },
         transports=_sums(part.transports for part in parts),
-        compared=Compared(sum(c.seeds for c in compared), tuple(seed for c in compared for seed in c.differing)),
+        compared=DeterminismCheck(
+            sum(c.seeds for c in compared), tuple(seed for c in compared for seed in c.differing)
+        ),
     )
 
 
@@ -90,9 +92,9 @@ def _sums(counts: Iterable[dict[str, int]]) -> dict[str, int]:
 
 def main(arguments: Sequence[str]) -> int:
     """Run a soak test. Return 1 if any seed failed."""
-    folder, *numbers = arguments
-    report = soak(Path(folder), *map(int, numbers))
-    sys.stdout.write((Path(folder) / "report.txt").read_text())
+    directory, *numbers = arguments
+    report = soak(Path(directory), *map(int, numbers))
+    sys.stdout.write((Path(directory) / "report.txt").read_text())
     return 0 if report.ok else 1
 
 

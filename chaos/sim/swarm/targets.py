@@ -12,17 +12,17 @@ Pair = tuple[str, str]
 LEADER = "leader"
 
 
-def resolved(fault: Fault, leader: str | None, replicas: Sequence[str]) -> Fault:
+def resolve_roles(fault: Fault, leader: str | None, replicas: Sequence[str]) -> Fault:
     """Replace the role ``leader`` with a machine name. Without a leader, use the first replica."""
-    stands = leader if leader is not None else replicas[0]
-    nodes = tuple(dict.fromkeys(stands if name == LEADER else name for name in fault.nodes))
+    leader_name = leader if leader is not None else replicas[0]
+    nodes = tuple(dict.fromkeys(leader_name if name == LEADER else name for name in fault.nodes))
     return msgspec.structs.replace(fault, nodes=nodes)
 
 
 def links_of(fault: Fault, replicas: Sequence[str], agents: Sequence[str]) -> tuple[Pair, ...]:
     """Return the directed links that a network fault affects. Its roles must already be resolved."""
-    everybody = (*replicas, *agents)
-    rest = [name for name in everybody if name not in fault.nodes]
+    machines = (*replicas, *agents)
+    rest = [name for name in machines if name not in fault.nodes]
     match fault.kind:
         case "partition" | "flap" | "bridge":
             return both_ways(fault.nodes, fault.others)
@@ -44,7 +44,7 @@ def links_of(fault: Fault, replicas: Sequence[str], agents: Sequence[str]) -> tu
     return ()
 
 
-def links_told(pairs: Iterable[Pair], agents: Sequence[str]) -> list[str]:
+def link_names(pairs: Iterable[Pair], agents: Sequence[str]) -> list[str]:
     """Format links as ``from~to`` for the trace, omitting the unused links between agents."""
     return [f"{a}~{b}" for a, b in pairs if a not in agents or b not in agents]
 

@@ -54,8 +54,8 @@ class SecondRun:
             SecondRunFailed: The subprocess failed or timed out.
         """
         try:
-            said, _ = self._process.communicate(timeout=SEED_TIMEOUT_S * (1 + len(self._seeds)))
-            found = json.loads(said)["digests"]
+            output, _ = self._process.communicate(timeout=SEED_TIMEOUT_S * (1 + len(self._seeds)))
+            found = json.loads(output)["digests"]
             return {seed: found[str(seed)] for seed in seeds}
         except (subprocess.SubprocessError, ValueError, KeyError) as error:
             raise SecondRunFailed(f"the second run did not return its digests: {error!r}") from None

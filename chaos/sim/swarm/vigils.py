@@ -8,13 +8,13 @@ from typing import Any, Final, Protocol
 from chaos.sim.swarm.load import Call
 from chaos.sim.swarm.vigil_load import FailoverProbe
 
-JOB: Final = "watched"
+PROBE_JOB: Final = "watched"
 
 
-class Carries(Protocol):
+class CallExecutor(Protocol):
     """The part of `Clients` that failover probes use."""
 
-    async def carry_out(self, call: Call) -> bool:
+    async def execute(self, call: Call) -> bool:
         """Make a call with retries, and return whether it was acknowledged."""
         ...
 
@@ -31,7 +31,7 @@ class FailoverWorkload:
     def __init__(
         self,
         probes: tuple[FailoverProbe, ...],
-        clients: Carries,
+        clients: CallExecutor,
         replicas: tuple[str, ...],
         leader: Callable[[], str | None],
     ) -> None:
@@ -47,33 +47,33 @@ class FailoverWorkload:
         async with asyncio.TaskGroup() as group:
             for probe in self._probes:
                 await asyncio.sleep(start + probe.at_ms / 1000 - loop.time())
-                group.create_task(self._keep(probe))
+                group.create_task(self._run_probe(probe))
 
-    async def _keep(self, probe: FailoverProbe) -> None:
+    async def _run_probe(self, probe: FailoverProbe) -> None:
         replicas, leader = self._replicas, self._leader()
         first = replicas.index(leader) if leader in replicas else 0
-        here, there = replicas[first], replicas[(first + probe.other) % len(replicas)]
+        at_leader, elsewhere = replicas[first], replicas[(first + probe.other) % len(replicas)]
         async with asyncio.TaskGroup() as group:
             for number in range(probe.writes):
-                group.create_task(self._clients.carry_out(_write(probe, number, here)))
+                group.create_task(self._clients.execute(_probe_write(probe, number, at_leader)))
             if probe.transfer:
                 group.create_task(
-                    self._clients.carry_out(Call(0, "transfer-leader", probe.to, f"{probe.name}.to", here))
+                    self._clients.execute(Call(0, "transfer-leader", probe.to, f"{probe.name}.to", at_leader))
                 )
             await asyncio.sleep(probe.wait_ms / 1000)
-            await self._clients.carry_out(_write(probe, probe.writes, there))
-            for kind, replica in product(("read", "list"), (here, there)):
-                asked = Call(0, kind, JOB, f"{probe.name}.{kind}.{replica}", replica)
-                group.create_task(self._clients.carry_out(asked))
+            await self._clients.execute(_probe_write(probe, probe.writes, elsewhere))
+            for kind, replica in product(("read", "list"), (at_leader, elsewhere)):
+                read = Call(0, kind, PROBE_JOB, f"{probe.name}.{kind}.{replica}", replica)
+                group.create_task(self._clients.execute(read))
 
 
-def _write(probe: FailoverProbe, number: int, replica: str) -> Call:
+def _probe_write(probe: FailoverProbe, number: int, replica: str) -> Call:
     request = f"{probe.name}.{number}"
     job: dict[str, Any] = {
-        "name": JOB,
+        "name": PROBE_JOB,
         "kind": "batch",
         "replicas": 0,
         "command": ["/bin/sim-run", "0", "0"],
         "env": {"WRITTEN": request},
     }
-    return Call(0, "submit", JOB, request, replica, job)
+    return Call(0, "submit", PROBE_JOB, request, replica, job)

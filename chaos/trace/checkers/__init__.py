@@ -3,117 +3,117 @@
 from chaos.trace.checkers.acknowledged import (
     no_acknowledged_placement_lost,
     one_effect_per_request,
-    refused_without_effect,
-    same_answer_again,
+    rejected_without_effect,
+    idempotent_retry,
 )
 from chaos.trace.checkers.applied import AppliedOnce, NoSlotLeaked
 from chaos.trace.checkers.base import Checker, Finding, RuleChecker
-from chaos.trace.checkers.budgets import budgets_kept
+from chaos.trace.checkers.budgets import disruption_budget
 from chaos.trace.checkers.catchup import BoundedCatchUp
-from chaos.trace.checkers.completeness import own_invariants, trace_complete, weaknesses
-from chaos.trace.checkers.configurations import ConfigurationKept, VotersCaughtUp
+from chaos.trace.checkers.completeness import internal_assertions, trace_complete, weaknesses
+from chaos.trace.checkers.configurations import ConfigurationAgreement, PromotedLearnerCaughtUp
 from chaos.trace.checkers.elections import (
     ElectedByQuorum,
     ElectionSafety,
-    TermsRise,
+    TermMonotonic,
     VoteOnce,
-    VotersVote,
-    VotesKept,
+    OnlyVotersVote,
+    VoteDurability,
     VotesUpToDate,
 )
-from chaos.trace.checkers.expiries import LeaseKept
+from chaos.trace.checkers.expiries import LeaseSurvivesRestart
 from chaos.trace.checkers.fencing import Fencing
-from chaos.trace.checkers.gangs import gangs_whole
-from chaos.trace.checkers.graces import GraceGiven
-from chaos.trace.checkers.kernels import ExitsComeLast, HarmsNobody
+from chaos.trace.checkers.gangs import gang_atomicity
+from chaos.trace.checkers.graces import TerminationGracePeriod
+from chaos.trace.checkers.kernels import ExitAfterLastProcess, NoStraySignals
 from chaos.trace.checkers.leaders import (
     LeaderAppendOnly,
     LeaderCompleteness,
     PreVoteQuorum,
-    StickyVoters,
-    SuccessorComplete,
-    SuccessorSupported,
+    LeaderStickiness,
+    TransferTargetCaughtUp,
+    TransferOverridesStickiness,
 )
 from chaos.trace.checkers.leases import (
-    LeaseFromSend,
-    NoLeaseForTheLost,
+    LeaseStartsAtSend,
+    NoRenewalAfterLoss,
     lease_by_quorum,
-    no_early_loss,
-    no_late_start,
+    no_early_node_loss,
+    no_start_after_lease_expiry,
 )
 from chaos.trace.checkers.linear import linearizable, locks_linearizable
 from chaos.trace.checkers.links import link_cut_silent
-from chaos.trace.checkers.locks import LockExclusive, LockInOrder, OnceAskedOnceDone
-from chaos.trace.checkers.logs import CommitContiguous, CommittedKept, EqualDigests, LogMatching, StateMachineSafety
-from chaos.trace.checkers.owners import OneOwner, RingMoves, StaleOwner
+from chaos.trace.checkers.locks import LockExclusive, LockFifo, SessionRequestOnce
+from chaos.trace.checkers.logs import CommitContiguous, CommitDurability, EqualDigests, LogMatching, StateMachineSafety
+from chaos.trace.checkers.owners import OneOwnerPerShard, MinimalShardMovement, NoStaleOwner
 from chaos.trace.checkers.placements import (
-    applied_alike,
+    deterministic_apply,
     capacity,
     one_bind_per_attempt,
     placeable,
     quota,
-    run_was_placed,
+    start_requires_placement,
 )
 from chaos.trace.checkers.processes import capacity_on_nodes, freed_by_exit, no_orphan
 from chaos.trace.checkers.quorums import CommitByQuorum, CommitsOwnTerm, cut_off_leader_steps_down
-from chaos.trace.checkers.read_leases import OldLeaseWaitedOut
+from chaos.trace.checkers.read_leases import LeaderLeaseWait
 from chaos.trace.checkers.reads import no_stale_read
-from chaos.trace.checkers.reports import ExitsHappened, OneEffect, StatusInOrder
-from chaos.trace.checkers.rollouts import rollouts_gradual
-from chaos.trace.checkers.runs import absence_never_stops, at_most_one_process, surplus_copy_stops
-from chaos.trace.checkers.sessions import SessionsLast
-from chaos.trace.checkers.storms import StormsPaused
-from chaos.trace.checkers.taints import StaysAsTolerated
-from chaos.trace.checkers.timeouts import EndedInTime
-from chaos.trace.checkers.timetables import runs_in_turn
+from chaos.trace.checkers.reports import ExitStatusAccurate, AtMostOneEffect, StatusInOrder
+from chaos.trace.checkers.rollouts import rollout_limits
+from chaos.trace.checkers.runs import no_unrequested_stop, at_most_one_process, surplus_copy_stops
+from chaos.trace.checkers.sessions import NoEarlySessionExpiry
+from chaos.trace.checkers.storms import NodeLossRateLimit
+from chaos.trace.checkers.taints import TolerationSeconds
+from chaos.trace.checkers.timeouts import ActiveDeadline
+from chaos.trace.checkers.timetables import concurrency_policy
 
 _RULES = (
     ElectionSafety,
     VoteOnce,
-    VotesKept,
-    VotersVote,
+    VoteDurability,
+    OnlyVotersVote,
     VotesUpToDate,
-    TermsRise,
+    TermMonotonic,
     ElectedByQuorum,
     LeaderAppendOnly,
     LeaderCompleteness,
     PreVoteQuorum,
-    StickyVoters,
-    SuccessorComplete,
-    SuccessorSupported,
+    LeaderStickiness,
+    TransferTargetCaughtUp,
+    TransferOverridesStickiness,
     LogMatching,
     CommitByQuorum,
     CommitsOwnTerm,
-    OldLeaseWaitedOut,
-    ConfigurationKept,
-    VotersCaughtUp,
+    LeaderLeaseWait,
+    ConfigurationAgreement,
+    PromotedLearnerCaughtUp,
     CommitContiguous,
-    CommittedKept,
+    CommitDurability,
     StateMachineSafety,
     EqualDigests,
     BoundedCatchUp,
-    OneOwner,
-    RingMoves,
-    StaleOwner,
+    OneOwnerPerShard,
+    MinimalShardMovement,
+    NoStaleOwner,
     Fencing,
-    LeaseFromSend,
-    NoLeaseForTheLost,
-    LeaseKept,
+    LeaseStartsAtSend,
+    NoRenewalAfterLoss,
+    LeaseSurvivesRestart,
     StatusInOrder,
     AppliedOnce,
-    ExitsHappened,
-    ExitsComeLast,
-    HarmsNobody,
-    EndedInTime,
-    GraceGiven,
-    StormsPaused,
-    StaysAsTolerated,
-    OneEffect,
+    ExitStatusAccurate,
+    ExitAfterLastProcess,
+    NoStraySignals,
+    ActiveDeadline,
+    TerminationGracePeriod,
+    NodeLossRateLimit,
+    TolerationSeconds,
+    AtMostOneEffect,
     NoSlotLeaked,
     LockExclusive,
-    LockInOrder,
-    OnceAskedOnceDone,
-    SessionsLast,
+    LockFifo,
+    SessionRequestOnce,
+    NoEarlySessionExpiry,
 )
 
 CHECKERS: dict[str, Checker] = {
@@ -124,29 +124,29 @@ CHECKERS: dict[str, Checker] = {
     "locks-linearizable": locks_linearizable,
     "no-acknowledged-placement-lost": no_acknowledged_placement_lost,
     "one-effect-per-request": one_effect_per_request,
-    "rejected-without-effect": refused_without_effect,
-    "idempotent-retry": same_answer_again,
+    "rejected-without-effect": rejected_without_effect,
+    "idempotent-retry": idempotent_retry,
     "capacity": capacity,
     "quota": quota,
     "placeable": placeable,
     "capacity-on-nodes": capacity_on_nodes,
-    "disruption-budget": budgets_kept,
-    "rollout-limits": rollouts_gradual,
-    "gang-atomicity": gangs_whole,
-    "concurrency-policy": runs_in_turn,
+    "disruption-budget": disruption_budget,
+    "rollout-limits": rollout_limits,
+    "gang-atomicity": gang_atomicity,
+    "concurrency-policy": concurrency_policy,
     "freed-only-by-exit": freed_by_exit,
     "one-bind-per-attempt": one_bind_per_attempt,
-    "deterministic-apply": applied_alike,
-    "start-requires-placement": run_was_placed,
+    "deterministic-apply": deterministic_apply,
+    "start-requires-placement": start_requires_placement,
     "at-most-one-process": at_most_one_process,
     "surplus-copy-stops": surplus_copy_stops,
-    "no-unrequested-stop": absence_never_stops,
+    "no-unrequested-stop": no_unrequested_stop,
     "no-orphan": no_orphan,
     "lease-by-quorum": lease_by_quorum,
-    "no-early-node-loss": no_early_loss,
-    "no-start-after-lease-expiry": no_late_start,
+    "no-early-node-loss": no_early_node_loss,
+    "no-start-after-lease-expiry": no_start_after_lease_expiry,
     "link-cut-silent": link_cut_silent,
-    "internal-assertions": own_invariants,
+    "internal-assertions": internal_assertions,
     "trace-complete": trace_complete,
 }
 

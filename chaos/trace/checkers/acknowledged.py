@@ -7,11 +7,11 @@ from collections import Counter
 from math import inf
 
 from chaos.trace.checkers.base import Finding, Verdict
-from chaos.trace.checkers.snapshots import AppliedRanges, installs
-from chaos.trace.events import FLUSH_MS, Event, LifeFacts, Trace
+from chaos.trace.checkers.snapshots import AppliedRanges, snapshot_installs
+from chaos.trace.events import FLUSH_MS, Event, IncarnationInfo, Trace
 
 WRITES = ("submit", "stop")
-TOLD_S = 0.001
+ORDER_TOLERANCE_S = 0.001
 """Events from different processes within one millisecond have no defined order."""
 
 
@@ -26,7 +26,7 @@ def acknowledged_writes(trace: Trace) -> list[Event]:
 
 def acknowledged_index(event: Event) -> int:
     """Return the log index in a response, or -1 if it has none."""
-    index = event.part("value").get("index")
+    index = event.mapping("value").get("index")
     return index if isinstance(index, int) else -1
 
 
@@ -36,20 +36,24 @@ class _Applied:
     def __init__(self, trace: Trace) -> None:
         self.jobs: dict[int, list[Event]] = {}
         self.reached: dict[tuple[str, str], int] = {}
-        self._installs = installs(trace)
+        self._installs = snapshot_installs(trace)
         self._ranges = trace.derive(AppliedRanges)
         for event in trace.kind("job"):
             self.jobs.setdefault(event.number("index"), []).append(event)
         for event in trace.kind("apply", "job", "place", "node"):
             if event.n in trace.voters:
-                life, index = (event.n, event.inc), event.number("index")
+                incarnation, index = (event.n, event.inc), event.number("index")
                 # More events may follow at the same index, so only the lower indexes are known to be complete.
-                self.reached[life] = max(self.reached.get(life, 0), index if event.k == "apply" else index - 1)
+                self.reached[incarnation] = max(
+                    self.reached.get(incarnation, 0), index if event.k == "apply" else index - 1
+                )
 
-    def skipped(self, life: tuple[str, str], index: int) -> bool:
+    def skipped(self, incarnation: tuple[str, str], index: int) -> bool:
         """Return whether the incarnation installed a snapshot instead of applying `index`."""
-        jumps = self._installs.get(life, [])
-        return any(event.number("index") >= index for event in jumps) and not self._ranges.by(life, index)
+        snapshots = self._installs.get(incarnation, [])
+        return any(event.number("index") >= index for event in snapshots) and not self._ranges.applied_by(
+            incarnation, index
+        )
 
 
 def no_acknowledged_placement_lost(trace: Trace) -> Finding:
@@ -59,24 +63,24 @@ def no_acknowledged_placement_lost(trace: Trace) -> Finding:
         return verdict.finding("the trace has no replica events")
     applied = _Applied(trace)
     commits = _Commits(trace)
-    for answer in acknowledged_writes(trace):
+    for response in acknowledged_writes(trace):
         undecided = verdict.undecided
-        _check_commit(verdict, trace, commits, answer)
-        _check_applied(verdict, trace, applied, answer)
+        _check_commit(verdict, trace, commits, response)
+        _check_applied(verdict, trace, applied, response)
         verdict.checked += verdict.undecided == undecided
     return verdict.finding("no acknowledged submit or stop in the trace")
 
 
-def lost_answers(trace: Trace) -> list[Event]:
+def lost_writes(trace: Trace) -> list[Event]:
     """Return the acknowledged writes that were definitely lost."""
     applied, commits, lost = _Applied(trace), _Commits(trace), []
-    for answer in acknowledged_writes(trace) if trace.voters else ():
+    for response in acknowledged_writes(trace) if trace.voters else ():
         verdict = Verdict("one")
         verdict.checked = 1
-        _check_commit(verdict, trace, commits, answer)
-        _check_applied(verdict, trace, applied, answer)
+        _check_commit(verdict, trace, commits, response)
+        _check_applied(verdict, trace, applied, response)
         if verdict.finding("").ok is False:
-            lost.append(answer)
+            lost.append(response)
     return lost
 
 
@@ -85,61 +89,67 @@ class _Commits:
 
     def __init__(self, trace: Trace) -> None:
         self._seen: dict[int, Event] = {}
-        founders = [name for meta in trace.kind("meta") for name in _names(meta.f.get("nodes"))]
-        self.all_told = all(trace.is_whole(replica) for replica in {*trace.voters, *founders})
+        initial_members = [name for meta in trace.kind("meta") for name in _names(meta.f.get("nodes"))]
+        self.all_complete = all(trace.is_complete(replica) for replica in {*trace.voters, *initial_members})
         """Whether every replica's trace is complete, so that the first traced commit really was the first."""
-        self.unheard = sorted(name for name in set(founders) if not trace.lives_of(name))
+        self.untraced = sorted(name for name in set(initial_members) if not trace.incarnations_of(name))
         """Replicas whose trace files are missing."""
-        open_ = sorted({acknowledged_index(answer) for answer in acknowledged_writes(trace)})
+        uncommitted = sorted({acknowledged_index(response) for response in acknowledged_writes(trace)})
         for event in trace.kind("commit"):
-            covered = slice(bisect_left(open_, event.number("first")), bisect_right(open_, event.number("index")))
-            self._seen.update(dict.fromkeys(open_[covered], event))
-            del open_[covered]
+            covered = slice(
+                bisect_left(uncommitted, event.number("first")), bisect_right(uncommitted, event.number("index"))
+            )
+            self._seen.update(dict.fromkeys(uncommitted[covered], event))
+            del uncommitted[covered]
 
     def first(self, index: int) -> Event | None:
         """Return the first commit that covers `index`."""
         return self._seen.get(index)
 
 
-def _names(told: object) -> list[str]:
-    return [name for name in told if isinstance(name, str)] if isinstance(told, list | tuple) else []
+def _names(value: object) -> list[str]:
+    return [name for name in value if isinstance(name, str)] if isinstance(value, list | tuple) else []
 
 
-def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, answer: Event) -> None:
-    index = acknowledged_index(answer)
+def _check_commit(verdict: Verdict, trace: Trace, commits: _Commits, response: Event) -> None:
+    index = acknowledged_index(response)
     commit = commits.first(index)
     if commit is not None:
-        if commit.t > answer.t + TOLD_S and commits.all_told:
-            verdict.violated(f"{answer.text('id')} was acknowledged before index {index} was committed", answer, commit)
-        elif commit.ms > answer.ms + FLUSH_MS:
+        if commit.t > response.t + ORDER_TOLERANCE_S and commits.all_complete:
+            verdict.violated(
+                f"{response.text('id')} was acknowledged before index {index} was committed", response, commit
+            )
+        elif commit.ms > response.ms + FLUSH_MS:
             verdict.unknown(f"the commit of {index} was traced after its response; an earlier one may be missing")
         return
-    blind = commits.unheard + [voter for voter in trace.voters if _ended_before(trace, voter, answer)]
-    text = f"{answer.text('id')} was acknowledged at index {index}, which no replica ever committed"
-    if blind:
-        verdict.unknown(f"{text}; the trace of {', '.join(blind)} may be incomplete")
+    incomplete = commits.untraced + [
+        voter for voter in trace.voters if _trace_may_be_incomplete(trace, voter, response)
+    ]
+    text = f"{response.text('id')} was acknowledged at index {index}, which no replica ever committed"
+    if incomplete:
+        verdict.unknown(f"{text}; the trace of {', '.join(incomplete)} may be incomplete")
     else:
-        verdict.violated(text, answer)
+        verdict.violated(text, response)
 
 
-def _ended_before(trace: Trace, voter: str, answer: Event) -> bool:
+def _trace_may_be_incomplete(trace: Trace, voter: str, response: Event) -> bool:
     """Return whether the voter's trace may be missing events from just before the response."""
-    lives = [facts for facts in trace.lives_of(voter) if facts.first_hlc <= answer.hlc]
-    if not lives:
+    incarnations = [info for info in trace.incarnations_of(voter) if info.first_hlc <= response.hlc]
+    if not incarnations:
         return False
-    return any(_blind(facts, answer) for facts in lives[-2:])
+    return any(_may_miss_commit(info, response) for info in incarnations[-2:])
 
 
-def _blind(facts: LifeFacts, answer: Event) -> bool:
-    if facts.gap:
+def _may_miss_commit(info: IncarnationInfo, response: Event) -> bool:
+    if info.gap:
         return True
-    if facts.last_hlc >= answer.hlc:
+    if info.last_hlc >= response.hlc:
         return False  # it flushed later events, so the earlier ones are present
-    return facts.may_have_lost(answer.hlc)
+    return info.may_have_lost(response.hlc)
 
 
-def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, answer: Event) -> None:
-    index, request = acknowledged_index(answer), answer.text("id")
+def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, response: Event) -> None:
+    index, request = acknowledged_index(response), response.text("id")
     holders: list[str] = []
     for event in applied.jobs.get(index, []):
         if event.text("request_id") == request:
@@ -148,29 +158,29 @@ def _check_applied(verdict: Verdict, trace: Trace, applied: _Applied, answer: Ev
         else:
             verdict.violated(
                 f"{request} was acknowledged at index {index}, but {event.n} applied {event.text('request_id')} there",
-                answer,
+                response,
                 event,
             )
-    for life, reached in applied.reached.items():
-        if reached < index or trace.lives[life].gap or applied.skipped(life, index):
+    for incarnation, reached in applied.reached.items():
+        if reached < index or trace.incarnations[incarnation].gap or applied.skipped(incarnation, index):
             continue
-        if not any((e.n, e.inc) == life for e in applied.jobs.get(index, [])):
-            witness = _witness(trace, life, index)
+        if not any((e.n, e.inc) == incarnation for e in applied.jobs.get(index, [])):
+            witness = _witness(trace, incarnation, index)
             verdict.violated(
-                f"{life[0]} applied past index {index} without the acknowledged {request}", answer, *witness
+                f"{incarnation[0]} applied past index {index} without the acknowledged {request}", response, *witness
             )
     if len(holders) < trace.majority:
         verdict.unknown(f"{request} at index {index} was only seen applied on {', '.join(holders) or 'no replica'}")
 
 
-def _witness(trace: Trace, life: tuple[str, str], index: int) -> list[Event]:
+def _witness(trace: Trace, incarnation: tuple[str, str], index: int) -> list[Event]:
     for event in trace.kind("apply"):
-        if (event.n, event.inc) == life and event.number("first") <= index <= event.number("index"):
+        if (event.n, event.inc) == incarnation and event.number("first") <= index <= event.number("index"):
             return [event]
     return []
 
 
-EFFECTIVE = ("created", "replaced", "stopped")
+EFFECTIVE_OUTCOMES = ("created", "replaced", "stopped")
 
 
 def one_effect_per_request(trace: Trace) -> Finding:
@@ -182,11 +192,11 @@ def one_effect_per_request(trace: Trace) -> Finding:
         if event.f.get("do") == "collect":
             collected.setdefault(event.text("job"), set()).add(event.number("index"))
     for event in trace.kind("job"):
-        if event.f.get("outcome") not in EFFECTIVE:
+        if event.f.get("outcome") not in EFFECTIVE_OUTCOMES:
             continue
         verdict.checked += 1
-        lives = sum(index < event.number("index") for index in collected.get(event.text("job"), ()))
-        first = effects.setdefault((event.text("job"), event.text("request_id"), lives), event)
+        collections = sum(index < event.number("index") for index in collected.get(event.text("job"), ()))
+        first = effects.setdefault((event.text("job"), event.text("request_id"), collections), event)
         if first.number("index") != event.number("index"):
             verdict.violated(
                 f"request {event.text('request_id')} changed {event.text('job')} at index {first.number('index')} "
@@ -197,32 +207,32 @@ def one_effect_per_request(trace: Trace) -> Finding:
     return verdict.finding("no job was changed")
 
 
-def refused_without_effect(trace: Trace) -> Finding:
+def rejected_without_effect(trace: Trace) -> Finding:
     """Check that a request has no effect if every try of it was rejected as not applied."""
     verdict = Verdict("rejected-without-effect")
-    attempts = _attempts(trace)
+    attempts = _request_tries(trace)
     seen: set[tuple[str, str]] = set()
     for event in trace.kind("job"):
         request = (event.text("job"), event.text("request_id"))
-        if event.f.get("outcome") not in EFFECTIVE or request in seen:
+        if event.f.get("outcome") not in EFFECTIVE_OUTCOMES or request in seen:
             continue
         seen.add(request)
-        before = [attempt for attempt in attempts.get(request, ()) if attempt[0].t <= event.t + TOLD_S]
+        before = [attempt for attempt in attempts.get(request, ()) if attempt[0].t <= event.t + ORDER_TOLERANCE_S]
         verdict.checked += len(before)
-        refusals = [end for _, end in before if end is not None and end.f.get("ph") == "fail"]
-        if before and len(refusals) == len(before):
-            text = f"{request[1]} was rejected ({refusals[-1].text('code')}), but changed {request[0]}"
-            verdict.violated(f"{text} at index {event.number('index')}", refusals[-1], event)
+        rejections = [end for _, end in before if end is not None and end.f.get("ph") == "fail"]
+        if before and len(rejections) == len(before):
+            text = f"{request[1]} was rejected ({rejections[-1].text('code')}), but changed {request[0]}"
+            verdict.violated(f"{text} at index {event.number('index')}", rejections[-1], event)
     return verdict.finding("no client traced a write request")
 
 
-REMEMBERED = 64
+DEDUP_WINDOW = 64
 """Number of request IDs per job that the scheduler remembers for deduplication."""
-BY_THE_STATE = ("version-conflict", "over-quota", "too-many-allocations")
+STATE_DEPENDENT_ERRORS = ("version-conflict", "over-quota", "too-many-allocations")
 """Errors that depend on the job's state, which the original request may itself have changed."""
 
 
-def same_answer_again(trace: Trace) -> Finding:
+def idempotent_retry(trace: Trace) -> Finding:
     """Check that retrying an applied request returns the original result, until its job is garbage collected."""
     verdict = Verdict("idempotent-retry")
     collected_s: dict[str, float] = {}
@@ -233,35 +243,39 @@ def same_answer_again(trace: Trace) -> Finding:
         elif event.text("request_id"):
             done.setdefault((event.text("job"), event.text("request_id")), event)
     requests = Counter(job for job, _ in done)
-    attempts = _attempts(trace)
+    attempts = _request_tries(trace)
     for request, effect in done.items():
-        if requests[request[0]] > REMEMBERED:
+        if requests[request[0]] > DEDUP_WINDOW:
             continue
-        for asked, answer in attempts.get(request, ()):
-            if answer is None or answer.t >= collected_s.get(request[0], inf):
+        for invocation, response in attempts.get(request, ()):
+            if response is None or response.t >= collected_s.get(request[0], inf):
                 continue
             verdict.checked += 1
-            index, code = acknowledged_index(answer), answer.text("code")
-            if answer.f.get("ph") == "ok" and 0 < index != effect.number("index"):
-                told = f"acknowledged with index {index}"
-            elif answer.f.get("ph") == "fail" and code in BY_THE_STATE and asked.t > effect.t + TOLD_S:
-                told = f"rejected ({code})"
+            index, code = acknowledged_index(response), response.text("code")
+            if response.f.get("ph") == "ok" and 0 < index != effect.number("index"):
+                outcome = f"acknowledged with index {index}"
+            elif (
+                response.f.get("ph") == "fail"
+                and code in STATE_DEPENDENT_ERRORS
+                and invocation.t > effect.t + ORDER_TOLERANCE_S
+            ):
+                outcome = f"rejected ({code})"
             else:
                 continue
-            text = f"{request[1]} took effect at index {effect.number('index')}, but its retry was {told}"
-            verdict.violated(text, effect, answer)
+            text = f"{request[1]} took effect at index {effect.number('index')}, but its retry was {outcome}"
+            verdict.violated(text, effect, response)
     return verdict.finding("no request that changed a job got a response")
 
 
-def _attempts(trace: Trace) -> dict[tuple[str, str], list[tuple[Event, Event | None]]]:
+def _request_tries(trace: Trace) -> dict[tuple[str, str], list[tuple[Event, Event | None]]]:
     """Return the client-side (invocation, response) of each try, by (job, request ID)."""
     found: dict[tuple[str, str], list[tuple[Event, Event | None]]] = {}
     for event in trace.kind("op"):
         if event.f.get("op") not in WRITES or event.n in trace.voters:
             continue
-        told = found.setdefault((event.text("key"), event.text("id")), [])
+        tries = found.setdefault((event.text("key"), event.text("id")), [])
         if event.f.get("ph") == "invoke":
-            told.append((event, None))
-        elif told and told[-1][1] is None:
-            told[-1] = (told[-1][0], event)
+            tries.append((event, None))
+        elif tries and tries[-1][1] is None:
+            tries[-1] = (tries[-1][0], event)
     return found

@@ -68,13 +68,13 @@ class Verdict:
         self.checked = max(0, self.checked - comparisons)
         self.unknown(detail)
 
-    def finding(self, nothing: str) -> Finding:
+    def finding(self, empty_reason: str) -> Finding:
         """Return the result. `empty_reason` becomes the detail if nothing was checked."""
         if self.violations:
             more = f" (and {self.violations - 1} more)" if self.violations > 1 else ""
             return Finding(self.name, False, self.checked, tuple(self._refs), self._detail + more)
         if self.checked == 0:
-            return Finding(self.name, None, 0, (), self._unknown_detail or nothing)
+            return Finding(self.name, None, 0, (), self._unknown_detail or empty_reason)
         detail = f"undecided: {self.undecided} ({self._unknown_detail})" if self.undecided else ""
         return Finding(self.name, True, self.checked, (), detail)
 
@@ -87,7 +87,7 @@ class Rule:
     """
 
     name: ClassVar[str]
-    nothing: ClassVar[str]
+    empty_reason: ClassVar[str]
     """The finding's detail when there was nothing to check."""
     kinds: ClassVar[tuple[str, ...]] = ()
     types: ClassVar[dict[str, tuple[str, ...]]] = {}
@@ -104,7 +104,7 @@ class Rule:
 
     def finding(self) -> Finding:
         """Return the result so far."""
-        return self.verdict.finding(self.nothing)
+        return self.verdict.finding(self.empty_reason)
 
 
 class RuleChecker:
@@ -116,11 +116,11 @@ class RuleChecker:
 
     def __call__(self, trace: Trace) -> Finding:
         """Run a new instance of the rule over the trace."""
-        (finding,) = walk(trace, [self.rule])
+        (finding,) = run_rules(trace, [self.rule])
         return finding
 
 
-class Watch:
+class LiveChecker:
     """Feed events to rules while a run is in progress."""
 
     def __init__(self, rules: Iterable[type[Rule]]) -> None:
@@ -133,13 +133,13 @@ class Watch:
         return tuple(rule.finding() for rule in self.rules if rule.verdict.violations)
 
 
-def walk(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
+def run_rules(trace: Trace, rules: Sequence[type[Rule]]) -> tuple[Finding, ...]:
     """Run all rules in one pass over the trace and return their findings in order."""
-    made = [rule() for rule in rules]
-    _Handlers(made).feed(trace)
-    for rule in made:
+    instances = [rule() for rule in rules]
+    _Handlers(instances).feed(trace)
+    for rule in instances:
         rule.finish(trace)
-    return tuple(rule.finding() for rule in made)
+    return tuple(rule.finding() for rule in instances)
 
 
 class _Handlers:
@@ -152,12 +152,12 @@ class _Handlers:
         for rule in rules:
             for kind in rule.kinds:
                 handler = getattr(rule, f"on_{kind}")
-                mine = self._by_kind.setdefault(kind, [])
+                kind_handlers = self._by_kind.setdefault(kind, [])
                 if kind in rule.types:
                     for type_ in rule.types[kind]:
                         self._by_type.setdefault(kind, {}).setdefault(type_, []).append(handler)
                 else:
-                    mine.append(handler)
+                    kind_handlers.append(handler)
 
     def feed(self, events: Iterable[Event]) -> None:
         """Pass each event to its handlers, in rule order."""

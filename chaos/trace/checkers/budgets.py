@@ -7,17 +7,17 @@ only when the allocation exits. A violation can therefore be missed, but is neve
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
-from chaos.trace.checkers.placements import longest_views
+from chaos.trace.checkers.placements import applied_from_start
 from chaos.trace.events import Event, Trace
 
 
-def budgets_kept(trace: Trace) -> Finding:
+def disruption_budget(trace: Trace) -> Finding:
     """Check that preemptions and drains never take a job below its disruption budget."""
     verdict = Verdict("disruption-budget")
-    for life, events in longest_views(trace, "job", "status", "place", "node", "preempt", "roll"):
-        jobs = Running()
+    for incarnation, events in applied_from_start(trace, "job", "status", "place", "node", "preempt", "roll"):
+        jobs = RunningAllocations()
         for event in events:
-            stops = jobs.take(event)
+            stops = jobs.apply(event)
             for job in dict.fromkeys(_job(allocation) for allocation in stops):
                 needed, left = jobs.needed.get(job), len(jobs.running.get(job, ()))
                 if needed is None:
@@ -26,14 +26,14 @@ def budgets_kept(trace: Trace) -> Finding:
                 if left < needed.number("needed"):
                     verdict.violated(
                         f"{job} was left with {left} running allocations of {needed.number('needed')} at index "
-                        f"{event.number('index')} (as applied by {life[0]})",
+                        f"{event.number('index')} (as applied by {incarnation[0]})",
                         needed,
                         event,
                     )
     return verdict.finding("no running allocation was preempted or moved")
 
 
-class Running:
+class RunningAllocations:
     """The allocations that are running according to one replica's applied changes.
 
     Attributes:
@@ -49,7 +49,7 @@ class Running:
         self._stopped: dict[str, int] = {}
         """The last epoch of each allocation that was stopped or exited. Its "running" report may arrive later."""
 
-    def take(self, event: Event) -> list[str]:
+    def apply(self, event: Event) -> list[str]:
         """Apply a change and return the running allocations that it preempted or moved."""
         match event.k:
             case "job":
@@ -64,16 +64,18 @@ class Running:
             case "place" if event.f.get("do") == "release":
                 self._ended(event)
             case "node" if event.f.get("do") == "lost":
-                for mine in self.running.values():
-                    for allocation in [name for name, (_, node) in mine.items() if node == event.text("node")]:
-                        del mine[allocation]
+                for job_allocations in self.running.values():
+                    for allocation in [
+                        name for name, (_, node) in job_allocations.items() if node == event.text("node")
+                    ]:
+                        del job_allocations[allocation]
             case "node":
-                self._stop([str(name) for name in event.many("evicted")])  # taint evictions ignore budgets
+                self._stop([str(name) for name in event.sequence("evicted")])  # taint evictions ignore budgets
             case "preempt":
-                return self._stop([str(name) for name in event.many("victims")])
+                return self._stop([str(name) for name in event.sequence("victims")])
             case "roll":
-                job, moved = event.text("job"), event.many("moved")
-                replaced = [ordinal for ordinal in event.many("replaced") if ordinal not in moved]
+                job, moved = event.text("job"), event.sequence("moved")
+                replaced = [ordinal for ordinal in event.sequence("replaced") if ordinal not in moved]
                 self._stop([f"{job}.{ordinal}" for ordinal in replaced])
                 return self._stop([f"{job}.{ordinal}" for ordinal in moved])
         return []
@@ -88,9 +90,9 @@ class Running:
     def _ended(self, event: Event) -> None:
         allocation, epoch = event.text("allocation"), event.number("epoch")
         self._stopped[allocation] = max(epoch, self._stopped.get(allocation, 0))
-        mine = self.running.get(_job(allocation), {})
-        if allocation in mine and mine[allocation][0] == epoch:
-            del mine[allocation]
+        job_allocations = self.running.get(_job(allocation), {})
+        if allocation in job_allocations and job_allocations[allocation][0] == epoch:
+            del job_allocations[allocation]
 
     def _stop(self, allocations: list[str]) -> list[str]:
         """Mark the allocations as stopped and return those that were running."""

@@ -1,9 +1,9 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.events import Event, Life
+from chaos.trace.events import Event, Incarnation
 
-SPARE = 4
+EXTRA_PROBES = 4
 """Probes allowed beyond one per term: the first, a duplicate, and one each for a snapshot and a restart."""
 
 
@@ -15,13 +15,13 @@ class BoundedCatchUp(Rule):
     """
 
     name = "bounded-catch-up"
-    nothing = "no follower rejected an Append"
+    empty_reason = "no follower rejected an Append"
     types = {"recv": ("append-reply",)}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
         self._terms: set[int] = set()
-        self._guesses: dict[tuple[Life, int, str], list[Event]] = {}
+        self._probes: dict[tuple[Incarnation, int, str], list[Event]] = {}
 
     def on_role(self, event: Event) -> None:
         """Count the terms that had a leader. Only they have entries."""
@@ -32,18 +32,18 @@ class BoundedCatchUp(Rule):
         """Count a rejected Append as a probe."""
         key = ((event.n, event.inc), event.number("term"), event.text("fr"))
         if event.f.get("accepted") is not False:
-            self._guesses.pop(key, None)
+            self._probes.pop(key, None)
             return
-        guesses = self._guesses.setdefault(key, [])
-        if guesses and event.number("index") >= guesses[-1].number("index"):
+        probes = self._probes.setdefault(key, [])
+        if probes and event.number("index") >= probes[-1].number("index"):
             return
-        guesses.append(event)
+        probes.append(event)
         self.verdict.checked += 1
-        bound = len(self._terms) + SPARE
-        if len(guesses) == bound + 1:
+        bound = len(self._terms) + EXTRA_PROBES
+        if len(probes) == bound + 1:
             self.verdict.violated(
-                f"{event.n} needed {len(guesses)} probes to find where the log of {key[2]} diverges, with only "
+                f"{event.n} needed {len(probes)} probes to find where the log of {key[2]} diverges, with only "
                 f"{len(self._terms)} terms",
-                guesses[0],
-                *guesses[-3:],
+                probes[0],
+                *probes[-3:],
             )

@@ -5,118 +5,122 @@ from __future__ import annotations
 from bisect import bisect_right
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.marks import HeldLogs
-from chaos.trace.checkers.members import Roster, Rosters, Stores, roster_of
-from chaos.trace.checkers.snapshots import INSTALL
-from chaos.trace.events import Event, Life, Trace
+from chaos.trace.checkers.marks import DurableLogs
+from chaos.trace.checkers.members import Configuration, ConfigurationTracker, Stores, configuration_of
+from chaos.trace.checkers.snapshots import SNAPSHOT_INSTALL
+from chaos.trace.events import Event, Incarnation, Trace
 
 
-class ConfigurationKept(Rule):
+class ConfigurationAgreement(Rule):
     """Replicas agree on committed configurations, and a snapshot carries the one in effect at its index (§7)."""
 
     name = "configuration-agreement"
-    nothing = "no configuration was traced by two replicas"
+    empty_reason = "no configuration was traced by two replicas"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
-        self._committed: dict[int, tuple[Roster, set[Life]]] = {}
-        self._pending: dict[Life, Event] = {}
-        self._installed: list[tuple[Event, Roster | None]] = []
-        self._went_by: list[tuple[Event, Roster]] = []
+        self._configs = ConfigurationTracker()
+        self._committed: dict[int, tuple[Configuration, set[Incarnation]]] = {}
+        self._pending: dict[Incarnation, Event] = {}
+        self._installed: list[tuple[Event, Configuration | None]] = []
+        self._commits: list[tuple[Event, Configuration]] = []
         """Each commit, with the configuration that its replica was using."""
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._rosters.note(event)
+        self._configs.note(event)
 
     def on_commit(self, event: Event) -> None:
         """Compare the replica's configuration with those of other replicas once it is committed."""
-        roster, life = self._rosters.of(event), (event.n, event.inc)
-        if life in self._pending:
-            self._installed.append((self._pending.pop(life), roster))
-        if roster is None or roster.index > event.number("index"):
+        config, incarnation = self._configs.of(event), (event.n, event.inc)
+        if incarnation in self._pending:
+            self._installed.append((self._pending.pop(incarnation), config))
+        if config is None or config.index > event.number("index"):
             return
-        self._went_by.append((event, roster))
-        known, lives = self._committed.setdefault(roster.index, (roster, set()))
-        if life in lives:
+        self._commits.append((event, config))
+        known, incarnations = self._committed.setdefault(config.index, (config, set()))
+        if incarnation in incarnations:
             return
-        lives.add(life)
-        self.verdict.checked += len(lives) > 1
-        if not _alike(known, roster):
+        incarnations.add(incarnation)
+        self.verdict.checked += len(incarnations) > 1
+        if not _same_configuration(known, config):
             self.verdict.violated(
-                f"{known.told.n} and {event.n} committed different configurations at {roster.index}",
-                known.told,
-                roster.told,
+                f"{known.event.n} and {event.n} committed different configurations at {config.index}",
+                known.event,
+                config.event,
             )
 
     def on_disk(self, event: Event) -> None:
         """Record a snapshot install. Its configuration is traced before the replica's next commit."""
-        if event.f.get("op") == INSTALL:
+        if event.f.get("op") == SNAPSHOT_INSTALL:
             self._pending[event.n, event.inc] = event
 
     def finish(self, trace: Trace) -> None:
         """Check each installed snapshot against the configuration committed at its index."""
-        self._in_force(trace)
-        left = [(event, self._rosters.of(event)) for event in self._pending.values()]
-        left = [(event, roster) for event, roster in left if roster is not None]
-        for event, roster in self._installed + left:
+        self._check_commits(trace)
+        left = [(event, self._configs.of(event)) for event in self._pending.values()]
+        left = [(event, config) for event, config in left if config is not None]
+        for event, config in self._installed + left:
             index = event.number("index")
             before = [at for at in self._committed if at <= index]
-            if not before or trace.lives[event.n, event.inc].gap or (roster is not None and roster.index > index):
+            if (
+                not before
+                or trace.incarnations[event.n, event.inc].gap
+                or (config is not None and config.index > index)
+            ):
                 continue
-            wanted, _ = self._committed[max(before)]
+            expected, _ = self._committed[max(before)]
             self.verdict.checked += 1
-            if roster is None or not _alike(roster, wanted):
-                has = "none" if roster is None else f"configuration {roster.index}"
-                told = [wanted.told] if roster is None else [wanted.told, roster.told]
+            if config is None or not _same_configuration(config, expected):
+                actual = "none" if config is None else f"configuration {config.index}"
+                evidence = [expected.event] if config is None else [expected.event, config.event]
                 self.verdict.violated(
-                    f"{event.n} installed snapshot {index} and uses {has}, but configuration {wanted.index} "
+                    f"{event.n} installed snapshot {index} and uses {actual}, but configuration {expected.index} "
                     "is in effect",
                     event,
-                    *told,
+                    *evidence,
                 )
 
-    def _in_force(self, trace: Trace) -> None:
+    def _check_commits(self, trace: Trace) -> None:
         """Check that a replica that committed past a configuration uses that one or a later one."""
         indexes = sorted(self._committed)
-        for event, roster in self._went_by:
+        for event, config in self._commits:
             newest = indexes[bisect_right(indexes, event.number("index")) - 1]
-            if newest == roster.index or trace.lives[event.n, event.inc].gap:
+            if newest == config.index or trace.incarnations[event.n, event.inc].gap:
                 continue
-            wanted, _ = self._committed[newest]
+            expected, _ = self._committed[newest]
             self.verdict.violated(
-                f"{event.n} committed up to {event.number('index')} under configuration {roster.index}, but "
-                f"{wanted.told.n} under configuration {newest}",
+                f"{event.n} committed up to {event.number('index')} under configuration {config.index}, but "
+                f"{expected.event.n} under configuration {newest}",
                 event,
-                roster.told,
-                wanted.told,
+                config.event,
+                expected.event,
             )
 
 
-class VotersCaughtUp(Rule):
+class PromotedLearnerCaughtUp(Rule):
     """A learner is promoted only once its log reaches the entry that added it (dissertation §4.2.1).
 
     Otherwise a quorum could depend on a replica that cannot acknowledge new entries yet.
     """
 
     name = "promoted-learner-caught-up"
-    nothing = "no learner became a voter"
+    empty_reason = "no learner became a voter"
 
     def __init__(self) -> None:
         super().__init__()
-        self._logs = HeldLogs()
-        self._began: dict[tuple[str, str], Event] = {}
+        self._logs = DurableLogs()
+        self._store_events: dict[tuple[str, str], Event] = {}
         """The `store` event of the current incarnation, by (replica, store)."""
-        self._learns: dict[tuple[str, str], Roster] = {}
-        self._votes: dict[tuple[str, str], int] = {}
+        self._learners: dict[tuple[str, str], Configuration] = {}
+        self._voter_since: dict[tuple[str, str], int] = {}
         """The latest configuration index that lists each voter. Lagging replicas trace older ones later."""
-        self._short: list[tuple[Roster, Roster, str, int]] = []
+        self._suspects: list[tuple[Configuration, Configuration, str, int]] = []
 
     def on_store(self, event: Event) -> None:
         """Record the start of an incarnation."""
         self._logs.store(event)
-        self._began[event.n, event.text("id")] = event
+        self._store_events[event.n, event.text("id")] = event
 
     def on_append(self, event: Event) -> None:
         """Track the replica's durable log."""
@@ -124,36 +128,36 @@ class VotersCaughtUp(Rule):
 
     def on_note(self, event: Event) -> None:
         """Track learners, and check the log of each one that is promoted."""
-        if (roster := roster_of(event)) is None:
+        if (config := configuration_of(event)) is None:
             return
-        for learner in _holders(roster.learners):
-            if roster.index > self._votes.get(learner, -1):
-                self._learns.setdefault(learner, roster)
-        for voter in _holders(roster.voters):
-            self._votes[voter] = max(roster.index, self._votes.get(voter, -1))
-            invited, began = self._learns.pop(voter, None), self._began.get(voter)
-            if invited is None or began is None:
+        for learner in _members(config.learners):
+            if config.index > self._voter_since.get(learner, -1):
+                self._learners.setdefault(learner, config)
+        for voter in _members(config.voters):
+            self._voter_since[voter] = max(config.index, self._voter_since.get(voter, -1))
+            added, store_event = self._learners.pop(voter, None), self._store_events.get(voter)
+            if added is None or store_event is None:
                 continue
             self.verdict.checked += 1
-            if (held := self._logs.last(began)) < invited.index:
-                self._short.append((invited, roster, voter[0], held))
+            if (last_index := self._logs.last(store_event)) < added.index:
+                self._suspects.append((added, config, voter[0], last_index))
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the replica's trace has gaps."""
-        for invited, roster, voter, held in self._short:
-            text = f"{voter} became a learner at {invited.index} and was promoted with a log only up to {held}"
-            if any(facts.gap for facts in trace.lives_of(voter)):
+        for added, config, voter, last_index in self._suspects:
+            text = f"{voter} became a learner at {added.index} and was promoted with a log only up to {last_index}"
+            if any(info.gap for info in trace.incarnations_of(voter)):
                 self.verdict.retract(f"{text}; its trace has gaps")
             else:
-                self.verdict.violated(text, invited.told, roster.told)
+                self.verdict.violated(text, added.event, config.event)
 
 
-def _holders(stores: Stores) -> list[tuple[str, str]]:
+def _members(stores: Stores) -> list[tuple[str, str]]:
     """Return the well-formed (replica, store) pairs."""
     return [(replica, store) for replica, store in stores.items() if isinstance(store, str)]
 
 
-def _alike(one: Roster, other: Roster) -> bool:
+def _same_configuration(one: Configuration, other: Configuration) -> bool:
     return (one.index, one.voters, one.outgoing, one.learners) == (
         other.index,
         other.voters,

@@ -7,15 +7,15 @@ vote until the configuration lists it. Section numbers refer to the Raft paper u
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.members import Rosters
-from chaos.trace.events import FLUSH_MS, Event, Life, Trace, is_row
+from chaos.trace.checkers.members import ConfigurationTracker
+from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace, is_row
 
 
 class ElectionSafety(Rule):
     """Election Safety: a term has at most one leader, and a restarted replica never leads the same term again."""
 
     name = "election-safety"
-    nothing = "no leader in the trace"
+    empty_reason = "no leader in the trace"
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,21 +26,21 @@ class ElectionSafety(Rule):
         """Check a new leader, or the leader that a follower reports."""
         term = event.number("term")
         if event.f.get("role") == "leader":
-            self._leads(term, event)
+            self._record_leader(term, event)
         if event.text("leader"):
-            self._follows(term, event)
+            self._record_follower(term, event)
 
-    def _leads(self, term: int, event: Event) -> None:
+    def _record_leader(self, term: int, event: Event) -> None:
         first = self._leaders.setdefault(term, event)
         if first is event:
             self.verdict.checked += 1
             for follower in self._followed.get(term, ()):
                 self._compare(first, follower)
         elif (first.n, first.inc) != (event.n, event.inc):
-            whom = f"{first.n} and {event.n}" if first.n != event.n else f"two incarnations of {event.n}"
-            self.verdict.violated(f"term {term} has two leaders: {whom}", first, event)
+            leaders = f"{first.n} and {event.n}" if first.n != event.n else f"two incarnations of {event.n}"
+            self.verdict.violated(f"term {term} has two leaders: {leaders}", first, event)
 
-    def _follows(self, term: int, event: Event) -> None:
+    def _record_follower(self, term: int, event: Event) -> None:
         known = self._leaders.get(term)
         if known is None:
             self._followed.setdefault(term, []).append(event)
@@ -60,21 +60,21 @@ class VoteOnce(Rule):
     """A store votes for at most one candidate per term, even across restarts (§5.2)."""
 
     name = "vote-once"
-    nothing = "no vote in the trace"
+    empty_reason = "no vote in the trace"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
+        self._configs = ConfigurationTracker()
         self._votes: dict[tuple[tuple[str, str], int], Event] = {}
 
     def on_store(self, event: Event) -> None:
         """Track the store of each incarnation."""
-        self._rosters.store(event)
+        self._configs.store(event)
 
     def on_vote(self, event: Event) -> None:
         """Compare the vote with the store's first vote in this term."""
         self.verdict.checked += 1
-        key = (self._rosters.holder(event), event.number("term"))
+        key = (self._configs.store_key(event), event.number("term"))
         first = self._votes.setdefault(key, event)
         if first.f.get("candidate") != event.f.get("candidate"):
             self.verdict.violated(
@@ -89,7 +89,7 @@ class VotesUpToDate(Rule):
     """A replica never votes for a candidate whose log is less up to date than its own (§5.4.1)."""
 
     name = "votes-up-to-date"
-    nothing = "no vote for another replica with a known log"
+    empty_reason = "no vote for another replica with a known log"
 
     def __init__(self) -> None:
         super().__init__()
@@ -123,107 +123,109 @@ class VotesUpToDate(Rule):
             )
 
 
-class VotesKept(Rule):
+class VoteDurability(Rule):
     """After a restart, a store still has its latest term and vote (Figure 2, persistent state)."""
 
     name = "vote-durability"
-    nothing = "no replica restarted after voting"
+    empty_reason = "no replica restarted after voting"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
+        self._configs = ConfigurationTracker()
         self._newest: dict[tuple[str, str], Event] = {}
 
     def on_vote(self, event: Event) -> None:
         """Record the store's latest vote."""
-        holder = self._rosters.holder(event)
-        known = self._newest.get(holder)
+        store_key = self._configs.store_key(event)
+        known = self._newest.get(store_key)
         if known is None or event.number("term") > known.number("term"):
-            self._newest[holder] = event
+            self._newest[store_key] = event
 
     def on_store(self, event: Event) -> None:
         """Compare the recovered term and vote with the latest traced vote."""
-        self._rosters.store(event)
-        voted = self._newest.get(self._rosters.holder(event))
+        self._configs.store(event)
+        voted = self._newest.get(self._configs.store_key(event))
         if voted is None:
             return
         self.verdict.checked += 1
-        term, kept = voted.number("term"), event.number("term")
-        same = kept > term or (kept == term and event.f.get("candidate") == voted.f.get("candidate"))
+        term, recovered_term = voted.number("term"), event.number("term")
+        same = recovered_term > term or (
+            recovered_term == term and event.f.get("candidate") == voted.f.get("candidate")
+        )
         if not same:
             self.verdict.violated(
-                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, but restarted with term {kept} "
+                f"{event.n} voted for {voted.f.get('candidate')} in term {term}, but restarted with term {recovered_term} "
                 f"and a vote for {event.f.get('candidate')}",
                 voted,
                 event,
             )
 
 
-class VotersVote(Rule):
+class OnlyVotersVote(Rule):
     """A store votes only if its own configuration lists it as a voter. An empty store never votes."""
 
     name = "only-voters-vote"
-    nothing = "no vote by a store with a known configuration"
+    empty_reason = "no vote by a store with a known configuration"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
-        self._told = False
+        self._configs = ConfigurationTracker()
+        self._has_configuration = False
 
     def on_store(self, event: Event) -> None:
         """Track the store of each incarnation."""
-        self._rosters.store(event)
+        self._configs.store(event)
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._told = self._rosters.note(event) is not None or self._told
+        self._has_configuration = self._configs.note(event) is not None or self._has_configuration
 
     def on_vote(self, event: Event) -> None:
         """Check that the store is a voter."""
-        node, store = self._rosters.holder(event)
-        if not store or not self._told:
+        node, store = self._configs.store_key(event)
+        if not store or not self._has_configuration:
             return
         self.verdict.checked += 1
-        known = self._rosters.recent(event)
-        if not any(roster.may_vote(node, store) for roster in known):
+        known = self._configs.recent(event)
+        if not any(config.may_vote(node, store) for config in known):
             names = f"configuration {known[0].index} does not name" if known else "it knows no configuration that names"
-            told = [known[0].told] if known else []
+            evidence = [known[0].event] if known else []
             self.verdict.violated(
-                f"{node} voted in term {event.number('term')}, but {names} its store as a voter", event, *told
+                f"{node} voted in term {event.number('term')}, but {names} its store as a voter", event, *evidence
             )
 
 
-class TermsRise(Rule):
+class TermMonotonic(Rule):
     """An incarnation's term never decreases, and never starts below a term in which its store voted."""
 
     name = "term-monotonic"
-    nothing = "no replica changed its role twice"
+    empty_reason = "no replica changed its role twice"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
-        self._last: dict[Life, Event] = {}
+        self._configs = ConfigurationTracker()
+        self._last: dict[Incarnation, Event] = {}
         self._voted: dict[tuple[str, str], Event] = {}
 
     def on_store(self, event: Event) -> None:
         """Track the store of each incarnation."""
-        self._rosters.store(event)
+        self._configs.store(event)
 
     def on_role(self, event: Event) -> None:
         """Compare the term with the previous role change and vote."""
-        self._take(event, self._last.get((event.n, event.inc)))
+        self._check_term(event, self._last.get((event.n, event.inc)))
         self._last[event.n, event.inc] = event
 
     def on_vote(self, event: Event) -> None:
         """Compare with earlier votes only: a vote is traced once durable, possibly after a newer term began."""
-        self._take(event, None)
-        holder = self._rosters.holder(event)
-        if holder not in self._voted or event.number("term") > self._voted[holder].number("term"):
-            self._voted[holder] = event
+        self._check_term(event, None)
+        store_key = self._configs.store_key(event)
+        if store_key not in self._voted or event.number("term") > self._voted[store_key].number("term"):
+            self._voted[store_key] = event
 
-    def _take(self, event: Event, last_role: Event | None) -> None:
+    def _check_term(self, event: Event, last_role: Event | None) -> None:
         term = event.number("term")
-        for before in (last_role, self._voted.get(self._rosters.holder(event))):
+        for before in (last_role, self._voted.get(self._configs.store_key(event))):
             if before is None:
                 continue
             self.verdict.checked += 1
@@ -237,18 +239,18 @@ class ElectedByQuorum(Rule):
     """A leader has durable votes from a majority before it starts its term (§5.2)."""
 
     name = "elected-by-quorum"
-    nothing = "no leader with a known configuration"
+    empty_reason = "no leader with a known configuration"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
+        self._configs = ConfigurationTracker()
         self._votes: dict[tuple[int, str], dict[str, Event]] = {}
-        self._short: list[tuple[Event, set[str], list[str]]] = []
+        self._suspects: list[tuple[Event, set[str], list[str]]] = []
         """(leader, votes received, all voters) for each election that had no majority."""
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._rosters.note(event)
+        self._configs.note(event)
 
     def on_vote(self, event: Event) -> None:
         """Record a durable vote."""
@@ -256,24 +258,26 @@ class ElectedByQuorum(Rule):
 
     def on_role(self, event: Event) -> None:
         """Count the votes of a new leader."""
-        roster = self._rosters.of(event)
-        if event.f.get("role") != "leader" or roster is None:
+        config = self._configs.of(event)
+        if event.f.get("role") != "leader" or config is None:
             return
         self.verdict.checked += 1
-        given = self._votes.get((event.number("term"), event.n), {})
-        if not any(each.majority_of(given) for each in self._rosters.recent(event)):
-            self._short.append((event, set(given), roster.electorate))
+        received = self._votes.get((event.number("term"), event.n), {})
+        if not any(each.has_quorum(received) for each in self._configs.recent(event)):
+            self._suspects.append((event, set(received), config.all_voters))
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the missing votes could be in incomplete traces."""
-        for leader, given, electorate in self._short:
+        for leader, received, electorate in self._suspects:
             term = leader.number("term")
             votes = self._votes.get((term, leader.n), {})
-            late = [v for v in electorate if v in votes and v not in given and votes[v].ms <= leader.ms + FLUSH_MS]
-            late = [v for v in late if not trace.is_whole(v)]
-            blind = [v for v in electorate if v not in votes and trace.may_be_missing(v, leader.hlc)]
-            text = f"{leader.n} leads term {term} with the durable votes of {', '.join(sorted(given)) or 'no replica'}"
-            if 2 * len(given | set(late) | set(blind)) > len(electorate):
-                self.verdict.retract(f"{text}; the traces of {', '.join(late + blind)} may be incomplete")
+            late = [v for v in electorate if v in votes and v not in received and votes[v].ms <= leader.ms + FLUSH_MS]
+            late = [v for v in late if not trace.is_complete(v)]
+            incomplete = [v for v in electorate if v not in votes and trace.may_be_missing(v, leader.hlc)]
+            text = (
+                f"{leader.n} leads term {term} with the durable votes of {', '.join(sorted(received)) or 'no replica'}"
+            )
+            if 2 * len(received | set(late) | set(incomplete)) > len(electorate):
+                self.verdict.retract(f"{text}; the traces of {', '.join(late + incomplete)} may be incomplete")
             else:
                 self.verdict.violated(f"{text}, of {len(electorate)} voters", leader, *votes.values())

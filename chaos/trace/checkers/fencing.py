@@ -1,10 +1,10 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.runs import is_given
+from chaos.trace.checkers.runs import is_lease_granted
 from chaos.trace.events import Event
 
-KERNEL = ("began", "ended", "emptied", "harmed")
+KERNEL_ACTIONS = ("began", "ended", "emptied", "harmed")
 """Actions of `run` events that come from the simulated kernel rather than the node."""
 
 
@@ -16,24 +16,24 @@ class Fencing(Rule):
     """
 
     name = "fencing"
-    nothing = "nothing ran"
+    empty_reason = "nothing ran"
 
     def __init__(self) -> None:
         super().__init__()
         self._highest: dict[tuple[str, str], Event] = {}
-        self._given: dict[str, Event] = {}
+        self._granted: dict[str, Event] = {}
         self._expired: dict[str, Event] = {}
-        self._let_through: set[tuple[str, str, int]] = set()
+        self._admitted: set[tuple[str, str, int]] = set()
         self._installed: dict[str, tuple[int, object]] = {}
 
     def on_lease(self, event: Event) -> None:
         """Track whether the node's lease has expired. Ignore a late expiry of an older lease."""
         if event.f.get("do") == "expire":
-            given = self._given.get(event.n)
-            if given is None or given.number("deadline_ns") <= event.number("deadline_ns"):
+            granted = self._granted.get(event.n)
+            if granted is None or granted.number("deadline_ns") <= event.number("deadline_ns"):
                 self._expired[event.n] = event
-        elif is_given(event):
-            self._given[event.n] = event
+        elif is_lease_granted(event):
+            self._granted[event.n] = event
             self._expired.pop(event.n, None)
 
     def on_node(self, event: Event) -> None:
@@ -50,11 +50,11 @@ class Fencing(Rule):
     def on_run(self, event: Event) -> None:
         """Check the token and the lease when an attempt starts."""
         do = event.f.get("do")
-        if do in KERNEL:
+        if do in KERNEL_ACTIONS:
             return
         key = (event.n, event.text("allocation"))
         if do == "fenced":
-            self._let_through.add((*key, event.number("epoch")))
+            self._admitted.add((*key, event.number("epoch")))
         elif do == "start":
             self.verdict.checked += 1
             self._check_token(key, event)
@@ -64,7 +64,7 @@ class Fencing(Rule):
 
     def _check_token(self, key: tuple[str, str], event: Event) -> None:
         before = self._highest.get(key)
-        if before is None or before.number("epoch") < event.number("epoch") or _ends(before, event):
+        if before is None or before.number("epoch") < event.number("epoch") or _is_terminating(before, event):
             return
         self.verdict.violated(
             f"{event.n} started {key[1]} under token {event.number('epoch')} after it had seen "
@@ -75,11 +75,11 @@ class Fencing(Rule):
 
     def _check_lease(self, key: tuple[str, str], event: Event) -> None:
         expired = self._expired.get(event.n)
-        through = (*key, event.number("epoch")) in self._let_through
-        if expired is not None and event.f.get("on_disconnect") == "stop" and not through:
+        admitted = (*key, event.number("epoch")) in self._admitted
+        if expired is not None and event.f.get("on_disconnect") == "stop" and not admitted:
             self.verdict.violated(f"{event.n} started {key[1]}, whose lease had expired", expired, event)
 
 
-def _ends(before: Event, start: Event) -> bool:
+def _is_terminating(before: Event, start: Event) -> bool:
     """Return whether the earlier event shows that this same attempt is already being terminated."""
     return before.number("epoch") == start.number("epoch") and before.f.get("do") in ("stop", "fenced")

@@ -1,45 +1,45 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
-from chaos.trace.checkers.placements import longest_views
+from chaos.trace.checkers.placements import applied_from_start
 from chaos.trace.events import Event, Trace
 
 
-def gangs_whole(trace: Trace) -> Finding:
+def gang_atomicity(trace: Trace) -> Finding:
     """Check that no committed plan leaves a gang partly placed.
 
     A member that exited may be replaced alone. Members stopped by a requeue must return together, except those whose
     node was lost in the meantime.
     """
     verdict = Verdict("gang-atomicity")
-    for life, events in longest_views(trace, "job", "place", "preempt", "node"):
-        wanted: dict[str, Event] = {}
+    for incarnation, events in applied_from_start(trace, "job", "place", "preempt", "node"):
+        submissions: dict[str, Event] = {}
         placed: dict[str, set[str]] = {}
         bound: dict[str, Event] = {}
-        fresh: dict[str, Event] = {}
+        touched: dict[str, Event] = {}
         """Gangs with a placement at the current index."""
         for event in events:
-            if fresh and event.number("index") > next(iter(fresh.values())).number("index"):
-                for job, last in fresh.items():
+            if touched and event.number("index") > next(iter(touched.values())).number("index"):
+                for job, last in touched.items():
                     verdict.checked += 1
-                    if len(placed[job]) < wanted[job].number("together"):
+                    if len(placed[job]) < submissions[job].number("together"):
                         verdict.violated(
-                            f"{len(placed[job])} of {wanted[job].number('together')} of the gang {job} were placed at "
-                            f"index {last.number('index')} (as applied by {life[0]})",
-                            wanted[job],
+                            f"{len(placed[job])} of {submissions[job].number('together')} of the gang {job} were placed at "
+                            f"index {last.number('index')} (as applied by {incarnation[0]})",
+                            submissions[job],
                             last,
                         )
-                fresh.clear()
+                touched.clear()
             job = event.text("job")
             if event.k == "job":
                 if event.f.get("do") == "collect":
                     placed.pop(job, None)
                 if event.number("together") > 0:
-                    wanted[job] = event
+                    submissions[job] = event
                 else:
-                    wanted.pop(job, None)
+                    submissions.pop(job, None)
             elif event.f.get("gang") == "requeue":
-                placed.get(job, set()).difference_update(event.many("victims"))
+                placed.get(job, set()).difference_update(event.sequence("victims"))
             elif event.f.get("do") == "lost":
                 for allocation, bind in bound.items():
                     if bind.text("node") == event.text("node"):
@@ -47,6 +47,6 @@ def gangs_whole(trace: Trace) -> Finding:
             elif event.f.get("do") == "bind":
                 bound[event.text("allocation")] = event
                 placed.setdefault(job, set()).add(event.text("allocation"))
-                if job in wanted:
-                    fresh[job] = event
+                if job in submissions:
+                    touched[job] = event
     return verdict.finding("no gang was placed")

@@ -3,27 +3,27 @@ from __future__ import annotations
 from signal import SIGKILL
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.kernels import Attempt
+from chaos.trace.checkers.kernels import NodeAttemptId
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import beyond_promise
+from chaos.trace.faults import timing_fault
 
-SLACK = 0.01
+CLOCK_ERROR = 0.01
 """Relative error of a clock that is within its drift bound."""
-TOLD_S = 0.002
+TRACE_DELAY_S = 0.002
 
 
-class GraceGiven(Rule):
+class TerminationGracePeriod(Rule):
     """A stopping attempt is not killed before its grace period ends, unless its node's lease expired."""
 
     name = "termination-grace-period"
-    nothing = "no stopping attempt was killed"
+    empty_reason = "no stopping attempt was killed"
 
     def __init__(self) -> None:
         super().__init__()
         self._grace_s: dict[str, int] = {}
         """By job, the shortest grace period of any version."""
-        self._told: dict[Attempt, Event] = {}
-        self._fenced: dict[Attempt, None] = {}
+        self._stop_requests: dict[NodeAttemptId, Event] = {}
+        self._fenced: dict[NodeAttemptId, None] = {}
         """Exempt attempts: their grace period starts at lease expiry, which a sandboxer may notice late."""
         self._early: list[tuple[Event, Event, int]] = []
 
@@ -37,22 +37,22 @@ class GraceGiven(Rule):
         """Record a stop request, or check the time of a kill."""
         do, attempt = event.f.get("do"), (event.n, event.text("allocation"), event.number("epoch"))
         if do == "stop":
-            self._told[attempt] = event  # a restarted sandboxer repeats the stop and restarts the timer
+            self._stop_requests[attempt] = event  # a restarted sandboxer repeats the stop and restarts the timer
         elif do == "fenced":
             self._fenced[attempt] = None
-        elif do == "ended" and (told := self._told.get(attempt)) is not None and attempt not in self._fenced:
+        elif do == "ended" and (stop := self._stop_requests.get(attempt)) is not None and attempt not in self._fenced:
             grace_s = self._grace_s.get(attempt[1].rpartition(".")[0], 0)
             if not grace_s or event.f.get("signal") != SIGKILL or event.f.get("why") != "kill":
                 return
             self.verdict.checked += 1
-            if event.t - told.t < grace_s * (1 - SLACK) - TOLD_S:
-                self._early.append((told, event, grace_s))
+            if event.t - stop.t < grace_s * (1 - CLOCK_ERROR) - TRACE_DELAY_S:
+                self._early.append((stop, event, grace_s))
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the node was paused or its clock drifted."""
-        for told, ended, grace_s in self._early:
-            text = f"{ended.text('allocation')} was killed {ended.t - told.t:.1f} s after the stop request"
-            if beyond_promise(trace, [ended.n], told.t, ended.t) is not None:
+        for stop, ended, grace_s in self._early:
+            text = f"{ended.text('allocation')} was killed {ended.t - stop.t:.1f} s after the stop request"
+            if timing_fault(trace, [ended.n], stop.t, ended.t) is not None:
                 self.verdict.retract(f"{text}, but the clock was out of bounds")
             else:
-                self.verdict.violated(f"{text}, but its grace period is {grace_s} s", told, ended)
+                self.verdict.violated(f"{text}, but its grace period is {grace_s} s", stop, ended)

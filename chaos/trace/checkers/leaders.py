@@ -3,46 +3,46 @@ from __future__ import annotations
 from collections import deque
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.marks import HeldLogs
-from chaos.trace.checkers.members import Rosters
-from chaos.trace.events import Event, Life, Trace
+from chaos.trace.checkers.marks import DurableLogs
+from chaos.trace.checkers.members import ConfigurationTracker
+from chaos.trace.events import Event, Incarnation, Trace
 
 
 class LeaderAppendOnly(Rule):
     """Leader Append-Only: a leader never overwrites or deletes entries in its log (§5.3)."""
 
     name = "leader-append-only"
-    nothing = "no leader appended twice"
+    empty_reason = "no leader appended twice"
 
     def __init__(self) -> None:
         super().__init__()
-        self._leads: dict[Life, Event] = {}
-        self._last: dict[Life, Event] = {}
+        self._leaders: dict[Incarnation, Event] = {}
+        self._last: dict[Incarnation, Event] = {}
 
     def on_role(self, event: Event) -> None:
         """Track which incarnations are leaders."""
-        life = (event.n, event.inc)
-        self._last.pop(life, None)
+        incarnation = (event.n, event.inc)
+        self._last.pop(incarnation, None)
         if event.f.get("role") == "leader":
-            self._leads[life] = event
+            self._leaders[incarnation] = event
         else:
-            self._leads.pop(life, None)
+            self._leaders.pop(incarnation, None)
 
     def on_append(self, event: Event) -> None:
         """Check that the append extends the log. The first one may still hold entries received as a follower."""
-        life = (event.n, event.inc)
-        if life not in self._leads:
+        incarnation = (event.n, event.inc)
+        if incarnation not in self._leaders:
             return
-        before = self._last.get(life)
-        self._last[life] = event
+        before = self._last.get(incarnation)
+        self._last[incarnation] = event
         if before is None:
             return
         self.verdict.checked += 1
         if event.number("first") <= before.number("index"):
             self.verdict.violated(
-                f"{event.n} leads term {self._leads[life].number('term')} and replaced its own entries from "
+                f"{event.n} leads term {self._leaders[incarnation].number('term')} and replaced its own entries from "
                 f"{event.number('first')} on",
-                self._leads[life],
+                self._leaders[incarnation],
                 before,
                 event,
             )
@@ -52,15 +52,15 @@ class LeaderCompleteness(Rule):
     """Leader Completeness: a committed entry is in the log of every leader of a later term (§5.4.3)."""
 
     name = "leader-completeness"
-    nothing = "no leader was elected after a commit"
+    empty_reason = "no leader was elected after a commit"
 
     def __init__(self) -> None:
         super().__init__()
-        self._logs = HeldLogs()
-        self._chain: dict[int, tuple[str, Event]] = {}
+        self._logs = DurableLogs()
+        self._committed: dict[int, tuple[str, Event]] = {}
         self._highest: dict[int, Event] = {}
         """The highest commit of each term."""
-        self._elected: dict[Life, tuple[Event, Event]] = {}
+        self._elected: dict[Incarnation, tuple[Event, Event]] = {}
         """Leaders not yet checked: (election, highest commit of the earlier terms)."""
         self._compared: set[tuple[str, int]] = set()
 
@@ -71,7 +71,7 @@ class LeaderCompleteness(Rule):
     def on_commit(self, event: Event) -> None:
         """Record the committed prefix hashes."""
         for index, ph in event.marks:
-            self._chain.setdefault(index, (ph, event))
+            self._committed.setdefault(index, (ph, event))
         term = event.number("term")
         known = self._highest.get(term)
         if known is None or event.number("index") > known.number("index"):
@@ -79,13 +79,13 @@ class LeaderCompleteness(Rule):
 
     def on_role(self, event: Event) -> None:
         """Record an election. The log is checked at the leader's next event, as writes may still be in flight."""
-        life = (event.n, event.inc)
-        self._compare(life)
+        incarnation = (event.n, event.inc)
+        self._compare(incarnation)
         if event.f.get("role") != "leader":
             return
         before = [commit for term, commit in self._highest.items() if term < event.number("term")]
         if before:
-            self._elected[life] = (event, max(before, key=lambda commit: commit.number("index")))
+            self._elected[incarnation] = (event, max(before, key=lambda commit: commit.number("index")))
 
     def on_append(self, event: Event) -> None:
         """Track the durable log, and check it if the replica was just elected."""
@@ -95,17 +95,17 @@ class LeaderCompleteness(Rule):
 
     def finish(self, trace: Trace) -> None:
         """Check the leaders that traced nothing after their election."""
-        for life in list(self._elected):
-            leader, commit = self._elected[life]
+        for incarnation in list(self._elected):
+            leader, commit = self._elected[incarnation]
             if self._logs.last(leader) >= commit.number("index") or not trace.may_be_missing(leader.n, leader.hlc):
-                self._compare(life)
+                self._compare(incarnation)
             else:
                 self.verdict.unknown(f"the log with which {leader.n} was elected is not in the trace")
 
-    def _compare(self, life: Life) -> None:
-        if life not in self._elected:
+    def _compare(self, incarnation: Incarnation) -> None:
+        if incarnation not in self._elected:
             return
-        leader, commit = self._elected.pop(life)
+        leader, commit = self._elected.pop(incarnation)
         index, last = commit.number("index"), self._logs.last(leader)
         self.verdict.checked += 1
         text = f"{leader.n} was elected in term {leader.number('term')}"
@@ -113,7 +113,7 @@ class LeaderCompleteness(Rule):
             self.verdict.violated(f"{text} with a log up to {last}, but {index} was committed", commit, leader)
             return
         for at, ph in self._logs.down_from(leader, index):
-            known = self._chain.get(at)
+            known = self._committed.get(at)
             if known is not None:
                 if known[0] != ph:
                     self.verdict.violated(f"{text} with a different entry at committed index {at}", known[1], leader)
@@ -127,20 +127,20 @@ class PreVoteQuorum(Rule):
     """
 
     name = "no-healthy-leader-deposed"
-    nothing = "no replica became a candidate"
+    empty_reason = "no replica became a candidate"
     types = {"recv": ("vote-reply", "timeout-now")}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
-        self._granted: dict[tuple[Life, int], dict[str, Event]] = {}
-        self._handed: dict[Life, Event] = {}
-        self._short: list[tuple[Event, str]] = []
+        self._configs = ConfigurationTracker()
+        self._granted: dict[tuple[Incarnation, int], dict[str, Event]] = {}
+        self._transfers: dict[Incarnation, Event] = {}
+        self._suspects: list[tuple[Event, str]] = []
         self._numbered = False
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._rosters.note(event)
+        self._configs.note(event)
 
     def on_recv(self, event: Event) -> None:
         """Record a granted pre-vote or a TimeoutNow message."""
@@ -150,51 +150,53 @@ class PreVoteQuorum(Rule):
                 key = ((event.n, event.inc), event.number("term"))
                 self._granted.setdefault(key, {})[event.text("fr")] = event
         elif kind == "timeout-now":
-            self._handed[event.n, event.inc] = event
+            self._transfers[event.n, event.inc] = event
 
     def on_role(self, event: Event) -> None:
         """Check that a new candidate won its pre-vote."""
-        roster = self._rosters.of(event)
-        if event.f.get("role") != "candidate" or roster is None:
+        config = self._configs.of(event)
+        if event.f.get("role") != "candidate" or config is None:
             return
         self.verdict.checked += 1
-        life, term = (event.n, event.inc), event.number("term")
-        if self._handed.pop(life, event) is not event:
+        incarnation, term = (event.n, event.inc), event.number("term")
+        if self._transfers.pop(incarnation, event) is not event:
             return
-        willing = {event.n, *self._granted.get((life, term), ())}
-        if not any(each.majority_of(willing) for each in self._rosters.recent(event)):
-            self._short.append((event, f"{event.n} began term {term} with pre-votes from {', '.join(sorted(willing))}"))
+        supporters = {event.n, *self._granted.get((incarnation, term), ())}
+        if not any(each.has_quorum(supporters) for each in self._configs.recent(event)):
+            self._suspects.append(
+                (event, f"{event.n} began term {term} with pre-votes from {', '.join(sorted(supporters))}")
+            )
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the candidate's trace has gaps."""
-        for candidate, text in self._short:
-            if trace.lives[candidate.n, candidate.inc].gap:
+        for candidate, text in self._suspects:
+            if trace.incarnations[candidate.n, candidate.inc].gap:
                 self.verdict.retract(f"{text}; its trace has gaps")
             else:
                 self.verdict.violated(f"{text}, of {len(trace.voters)} replicas", candidate)
 
 
-class SuccessorComplete(Rule):
+class TransferTargetCaughtUp(Rule):
     """Leadership is transferred only to a replica that has the leader's whole log (dissertation §3.10).
 
     Any other replica would depose the leader and could then lose the election.
     """
 
     name = "transfer-target-caught-up"
-    nothing = "no leadership transfer in the trace"
+    empty_reason = "no leadership transfer in the trace"
     types = {"send": ("timeout-now",)}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
-        self._logs = HeldLogs()
-        self._now: dict[str, Event] = {}
+        self._logs = DurableLogs()
+        self._store_events: dict[str, Event] = {}
         """The `store` event of each replica's current incarnation."""
-        self._short: list[tuple[Event, Event, str]] = []
+        self._suspects: list[tuple[Event, Event, str]] = []
 
     def on_store(self, event: Event) -> None:
         """Record the start of an incarnation."""
         self._logs.store(event)
-        self._now[event.n] = event
+        self._store_events[event.n] = event
 
     def on_append(self, event: Event) -> None:
         """Track the replica's durable log."""
@@ -202,62 +204,62 @@ class SuccessorComplete(Rule):
 
     def on_send(self, event: Event) -> None:
         """Compare the two logs when the leader sends TimeoutNow."""
-        successor = self._now.get(event.text("to"))
+        successor = self._store_events.get(event.text("to"))
         if successor is None:
             return
         self.verdict.checked += 1
-        held, wanted = self._logs.last(successor), self._logs.last(event)
-        if held < wanted:
-            text = f"{event.n} (last index {wanted}) transferred leadership to {successor.n} (last index {held})"
-            self._short.append((event, successor, text))
+        target_index, leader_index = self._logs.last(successor), self._logs.last(event)
+        if target_index < leader_index:
+            text = f"{event.n} (last index {leader_index}) transferred leadership to {successor.n} (last index {target_index})"
+            self._suspects.append((event, successor, text))
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the target's trace has gaps."""
-        for event, successor, text in self._short:
-            if trace.lives[successor.n, successor.inc].gap:
+        for event, successor, text in self._suspects:
+            if trace.incarnations[successor.n, successor.inc].gap:
                 self.verdict.retract(f"{text}; its trace has gaps")
             else:
                 self.verdict.violated(text, successor, event)
 
 
-class SuccessorSupported(Rule):
+class TransferOverridesStickiness(Rule):
     """Voters do not reject a transfer target because of leader stickiness (dissertation §4.2.3).
 
     Such a rejection is recognised by its term: a sticky voter stays in the old leader's term.
     """
 
     name = "transfer-overrides-stickiness"
-    nothing = "no transfer target became a candidate"
+    empty_reason = "no transfer target became a candidate"
     types = {"recv": ("timeout-now", "vote-reply")}  # noqa: RUF012
 
     def __init__(self) -> None:
         super().__init__()
-        self._chosen: dict[Life, Event] = {}
-        self._stands: dict[Life, Event] = {}
+        self._timeout_now: dict[Incarnation, Event] = {}
+        self._campaigns: dict[Incarnation, Event] = {}
 
     def on_recv(self, event: Event) -> None:
         """Record a TimeoutNow message, or check a vote response to the target."""
-        life = (event.n, event.inc)
+        incarnation = (event.n, event.inc)
         if event.f.get("type") == "timeout-now":
-            self._chosen[life] = event
+            self._timeout_now[incarnation] = event
             return
-        stands = self._stands.get(life)
-        refused = event.f.get("granted") is event.f.get("pre") is False
-        if stands is not None and refused and event.number("term") == stands.number("term") - 1:
-            text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {stands.number('term')}"
-            self.verdict.violated(text, stands, event)
+        campaign = self._campaigns.get(incarnation)
+        rejected = event.f.get("granted") is event.f.get("pre") is False
+        if campaign is not None and rejected and event.number("term") == campaign.number("term") - 1:
+            text = f"{event.text('fr')} rejected {event.n}, the transfer target for term {campaign.number('term')}"
+            self.verdict.violated(text, campaign, event)
 
     def on_role(self, event: Event) -> None:
         """Record that a transfer target started its campaign."""
-        life = (event.n, event.inc)
-        self._stands.pop(life, None)
-        chosen = self._chosen.pop(life, None)
-        if event.f.get("role") == "candidate" and chosen is not None:
+        incarnation = (event.n, event.inc)
+        self._campaigns.pop(incarnation, None)
+        timeout_now = self._timeout_now.pop(incarnation, None)
+        if event.f.get("role") == "candidate" and timeout_now is not None:
             self.verdict.checked += 1
-            self._stands[life] = event
+            self._campaigns[incarnation] = event
 
 
-class StickyVoters(Rule):
+class LeaderStickiness(Rule):
     """A follower that heard from its leader within the election timeout grants no pre-vote (dissertation §4.2.3).
 
     A response may wait for a disk write, and so predate a heartbeat received in the meantime. Responses for a term that
@@ -265,20 +267,20 @@ class StickyVoters(Rule):
     """
 
     name = "leader-stickiness"
-    nothing = "no replica with a known election timeout granted a pre-vote"
+    empty_reason = "no replica with a known election timeout granted a pre-vote"
     types = {"recv": ("append",), "send": ("vote-reply",)}  # noqa: RUF012
     MARGIN = 0.5
     """Fraction of the timeout that is checked, because the replica's clock may run fast."""
-    TAKEN_S = 0.02
+    PROCESSING_DELAY_S = 0.02
     """Maximum delay between tracing a received message and processing it."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._timeout_s: dict[Life, float] = {}
-        self._heard: dict[Life, deque[Event]] = {}
-        self._role: dict[Life, Event] = {}
-        self._slow: dict[Life, list[tuple[float, float]]] = {}
-        self._helped: list[tuple[Event, Event]] = []
+        self._timeout_s: dict[Incarnation, float] = {}
+        self._heard: dict[Incarnation, deque[Event]] = {}
+        self._role: dict[Incarnation, Event] = {}
+        self._slow: dict[Incarnation, list[tuple[float, float]]] = {}
+        self._suspects: list[tuple[Event, Event]] = []
 
     def on_disk(self, event: Event) -> None:
         """Record the time span of a slow write."""
@@ -302,23 +304,23 @@ class StickyVoters(Rule):
         """Check a granted pre-vote against the most recent Appends."""
         if not (event.f.get("granted") is event.f.get("pre") is True):
             return
-        life = (event.n, event.inc)
-        patience_s, role = self._timeout_s.get(life, 0.0), self._role.get(life)
-        if patience_s <= 0 or role is None or event.number("term") <= role.number("term"):
+        incarnation = (event.n, event.inc)
+        timeout_s, role = self._timeout_s.get(incarnation, 0.0), self._role.get(incarnation)
+        if timeout_s <= 0 or role is None or event.number("term") <= role.number("term"):
             return
         self.verdict.checked += 1
-        for heard in reversed(self._heard.get(life, ())):
+        for heard in reversed(self._heard.get(incarnation, ())):
             age_s = event.t - heard.t
-            if age_s > self.MARGIN * patience_s:
+            if age_s > self.MARGIN * timeout_s:
                 return
             follows = (heard.text("fr"), heard.number("term")) == (role.text("leader"), role.number("term"))
-            if follows and role.hlc < heard.hlc and age_s > self.TAKEN_S:
-                self._helped.append((heard, event))
+            if follows and role.hlc < heard.hlc and age_s > self.PROCESSING_DELAY_S:
+                self._suspects.append((heard, event))
                 return
 
     def finish(self, trace: Trace) -> None:
         """Report the violations, unless the response was delayed by a slow write."""
-        for heard, event in self._helped:
+        for heard, event in self._suspects:
             slow = self._slow.get((event.n, event.inc), ())
             if any(start_s <= heard.t <= end_s for start_s, end_s in slow):
                 self.verdict.retract(f"{event.n} responded to {event.text('to')} after a slow write")

@@ -6,7 +6,7 @@ from chaos.history.locks import lock_history
 from chaos.history.models import Job, Lock
 from chaos.trace.checkers.base import Finding, Verdict
 from chaos.trace.events import Trace
-from chaos.trace.faults import drifted
+from chaos.trace.faults import replica_clock_drifted
 
 STEPS_MAX = 200_000
 
@@ -22,8 +22,8 @@ def linearizable(trace: Trace) -> Finding:
         verdict.checked += outcome.operations
         if outcome.ok is False:
             stuck = " or ".join(f"{o.input} → version {o.output[0]} at {o.output[1]}" for o in outcome.stuck[:3])
-            shown = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
-            verdict.violated(f"no order of the operations on {outcome.key} gives {stuck}", *shown)
+            evidence = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
+            verdict.violated(f"no order of the operations on {outcome.key} gives {stuck}", *evidence)
     return verdict.finding("no job operation completed")
 
 
@@ -38,11 +38,11 @@ def locks_linearizable(trace: Trace) -> Finding:
         verdict.checked += outcome.operations
         if outcome.ok is False:
             stuck = " or ".join(f"{o.input} → {o.output}" for o in outcome.stuck[:3])
-            shown = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
+            evidence = [events[o.ref] for o in (*outcome.stuck, *outcome.after) if o.ref in events]
             text = f"no order of the operations on {outcome.key} gives {stuck}"
-            times = [event.t for event in shown] or [0.0]
-            if drifted(trace, min(times), max(times)):
+            times = [event.t for event in evidence] or [0.0]
+            if replica_clock_drifted(trace, min(times), max(times)):
                 verdict.retract(text, outcome.operations)
             else:
-                verdict.violated(text, *shown)
+                verdict.violated(text, *evidence)
     return verdict.finding("no lock operation completed")

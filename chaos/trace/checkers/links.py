@@ -11,8 +11,8 @@ def full_cuts(trace: Trace) -> list[tuple[Event, Event | None]]:
         (fault, heals.get(fault.text("id")))
         for fault in trace.kind("fault")
         if fault.f.get("kind") == "timeout"
-        and fault.part("args").get("timeout") == 0
-        and fault.part("args").get("toxicity") in (1, 1.0)
+        and fault.mapping("args").get("timeout") == 0
+        and fault.mapping("args").get("toxicity") in (1, 1.0)
     ]
 
 
@@ -31,13 +31,13 @@ def link_cut_silent(trace: Trace) -> Finding:
             verdict.unknown(f"the heal of {fault.text('target')} is not in the trace")
             continue
         verdict.checked += 1
-        before = fault.part("counters").get("bytes_forwarded")
-        after, since = (heal.part("counters").get(name) for name in ("bytes_forwarded", "bytes_since_fault"))
+        before = fault.mapping("counters").get("bytes_forwarded")
+        after, since = (heal.mapping("counters").get(name) for name in ("bytes_forwarded", "bytes_since_fault"))
         if not all(isinstance(each, int) for each in (before, after, since)):
             verdict.violated(f"the counters of the cut of {fault.text('target')} are missing", fault, heal)
         elif since != 0 or after != before:
             verdict.violated(f"{since} bytes crossed {fault.text('target')} while it was cut", fault, heal)
-        if fault.part("by").get("stream") == "upstream":
+        if fault.mapping("by").get("stream") == "upstream":
             _check_messages(verdict, fault, heal, sent, received)
     return verdict.finding("no link was cut")
 

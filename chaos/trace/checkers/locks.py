@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.snapshots import REPLACED
-from chaos.trace.events import Event, Life, Trace
-from chaos.trace.faults import drifted
+from chaos.trace.checkers.snapshots import STATE_REPLACED
+from chaos.trace.events import Event, Incarnation, Trace
+from chaos.trace.faults import replica_clock_drifted
 
-ENDS = ("release", "expired", "closed")
+END_ACTIONS = ("release", "expired", "closed")
 
 
 class LockExclusive(Rule):
@@ -18,23 +18,23 @@ class LockExclusive(Rule):
     """
 
     name = "lock-exclusive"
-    nothing = "no lock was held"
+    empty_reason = "no lock was held"
 
     def __init__(self) -> None:
         super().__init__()
-        self._granted: dict[tuple[Life, str], Event] = {}
+        self._granted: dict[tuple[Incarnation, str], Event] = {}
         """The current grant of each lock, per replica incarnation."""
-        self._highest: dict[tuple[Life, str], Event] = {}
-        self._believes: dict[str, Event] = {}
+        self._highest: dict[tuple[Incarnation, str], Event] = {}
+        self._client_holders: dict[str, Event] = {}
         self._accepted: dict[str, Event] = {}
         self._overlaps: list[tuple[str, Event, Event]] = []
         """(description, earlier holder, later holder) for each time two clients believed they held a lock."""
 
     def on_disk(self, event: Event) -> None:
         """Forget the grants of a replica whose state was replaced by a snapshot."""
-        if event.f.get("op") in REPLACED:
-            life = (event.n, event.inc)
-            self._granted = {key: grant for key, grant in self._granted.items() if key[0] != life}
+        if event.f.get("op") in STATE_REPLACED:
+            incarnation = (event.n, event.inc)
+            self._granted = {key: grant for key, grant in self._granted.items() if key[0] != incarnation}
 
     def on_lock(self, event: Event) -> None:
         """Check a grant, the end of a grant, or a write to the protected store."""
@@ -43,7 +43,7 @@ class LockExclusive(Rule):
             self._write(event)
         elif do == "grant":
             self._grant(key, event)
-        elif do in ENDS:
+        elif do in END_ACTIONS:
             before = self._granted.pop(key, None)
             if before is not None and before.f.get("session") != event.f.get("session"):
                 self.verdict.violated(f"{key[1]} was released by a session that did not hold it", before, event)
@@ -53,25 +53,25 @@ class LockExclusive(Rule):
         op, phase, key = event.f.get("op"), event.f.get("ph"), event.text("key")
         if op == "acquire" and phase == "ok":
             self.verdict.checked += 1
-            other = self._believes.get(key)
+            other = self._client_holders.get(key)
             if other is not None:
                 text = f"{event.text('client')} got {key} while {other.text('client')} held it"
                 self._overlaps.append((text, other, event))
-            self._believes[key] = event
+            self._client_holders[key] = event
         elif op == "release" and phase == "invoke":
-            mine = self._believes.get(key)
-            if mine is not None and mine.f.get("client") == event.f.get("client"):
-                del self._believes[key]
+            holder = self._client_holders.get(key)
+            if holder is not None and holder.f.get("client") == event.f.get("client"):
+                del self._client_holders[key]
 
     def finish(self, trace: Trace) -> None:
         """Report the overlaps, unless clock drift on a replica could have expired the first lease early."""
         for text, before, after in self._overlaps:
-            if drifted(trace, before.t, after.t):
+            if replica_clock_drifted(trace, before.t, after.t):
                 self.verdict.retract(text)
             else:
                 self.verdict.violated(text, before, after)
 
-    def _grant(self, key: tuple[Life, str], event: Event) -> None:
+    def _grant(self, key: tuple[Incarnation, str], event: Event) -> None:
         holder, highest = self._granted.get(key), self._highest.get(key)
         if holder is not None:
             self.verdict.violated(f"{key[1]} was granted twice without a release", holder, event)
@@ -81,7 +81,7 @@ class LockExclusive(Rule):
 
     def _write(self, event: Event) -> None:
         lock = event.text("lock")
-        before, holder = self._accepted.get(lock), self._believes.get(f"lock/{lock}")
+        before, holder = self._accepted.get(lock), self._client_holders.get(f"lock/{lock}")
         if event.f.get("accepted") is not True:
             if holder is not None and holder.f.get("client") == event.f.get("client"):
                 self.verdict.violated(f"the store rejected the token of the holder of {lock}", holder, event)
@@ -91,47 +91,47 @@ class LockExclusive(Rule):
         self._accepted[lock] = event
 
 
-class LockInOrder(Rule):
+class LockFifo(Rule):
     """A released lock goes to the session that has waited longest."""
 
     name = "lock-fifo"
-    nothing = "no session waited for a lock"
+    empty_reason = "no session waited for a lock"
 
     def __init__(self) -> None:
         super().__init__()
-        self._lines: dict[tuple[Life, str], dict[str, Event]] = {}
+        self._queues: dict[tuple[Incarnation, str], dict[str, Event]] = {}
         """The known waiters for each lock, oldest first, per replica incarnation."""
 
     def on_disk(self, event: Event) -> None:
         """Forget the queues of a replica whose state was replaced by a snapshot."""
-        if event.f.get("op") in REPLACED:
-            self._lines = {key: line for key, line in self._lines.items() if key[0] != (event.n, event.inc)}
+        if event.f.get("op") in STATE_REPLACED:
+            self._queues = {key: queue for key, queue in self._queues.items() if key[0] != (event.n, event.inc)}
 
     def on_session(self, event: Event) -> None:
         """Remove an ended session from all queues."""
-        for (life, _), line in self._lines.items():
-            if life == (event.n, event.inc) and event.f.get("do") in ENDS:
-                line.pop(event.text("session"), None)
+        for (incarnation, _), queue in self._queues.items():
+            if incarnation == (event.n, event.inc) and event.f.get("do") in END_ACTIONS:
+                queue.pop(event.text("session"), None)
 
     def on_lock(self, event: Event) -> None:
         """Track the queue and check each grant against it."""
         do, session = event.f.get("do"), event.text("session")
-        line = self._lines.setdefault(((event.n, event.inc), event.text("lock")), {})
+        queue = self._queues.setdefault(((event.n, event.inc), event.text("lock")), {})
         if do == "wait":
-            line[session] = event
-        elif do in ("leave", "grant") and (waited := line.get(session)) is not None:
+            queue[session] = event
+        elif do in ("leave", "grant") and (waited := queue.get(session)) is not None:
             self.verdict.checked += do == "grant"
-            first = next(iter(line.values()))
+            first = next(iter(queue.values()))
             if do == "grant" and first is not waited:
                 self.verdict.violated(f"{event.text('lock')} was granted out of order", first, waited, event)
-            del line[session]
+            del queue[session]
 
 
-class OnceAskedOnceDone(Rule):
+class SessionRequestOnce(Rule):
     """A session's request takes effect at one log index, however often it is retried (dissertation §6.3)."""
 
     name = "session-request-once"
-    nothing = "no client session sent a request"
+    empty_reason = "no client session sent a request"
 
     def __init__(self) -> None:
         super().__init__()
@@ -139,7 +139,7 @@ class OnceAskedOnceDone(Rule):
 
     def on_lock(self, event: Event) -> None:
         """Check an applied change that carries a session request ID."""
-        request = event.part("request")
+        request = event.mapping("request")
         session, serial = request.get("session"), request.get("serial")
         if not isinstance(session, str) or not isinstance(serial, int):
             return
@@ -153,4 +153,4 @@ class OnceAskedOnceDone(Rule):
 
 
 def _token(event: Event) -> tuple[int, ...]:
-    return tuple(part for part in event.many("token") if isinstance(part, int))
+    return tuple(part for part in event.sequence("token") if isinstance(part, int))

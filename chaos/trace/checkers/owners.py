@@ -10,11 +10,11 @@ from chaos.trace.checkers.base import Rule
 from chaos.trace.events import Event
 
 
-class OneOwner(Rule):
+class OneOwnerPerShard(Rule):
     """All replicas agree on the owners in each ring epoch, and each shard has one owner."""
 
     name = "one-owner-per-shard"
-    nothing = "no two events report the owners of one epoch"
+    empty_reason = "no two events report the owners of one epoch"
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,11 +42,11 @@ class OneOwner(Rule):
             )
 
 
-class RingMoves(Rule):
+class MinimalShardMovement(Rule):
     """Keys move only to an owner that joined or from one that left (consistent hashing)."""
 
     name = "minimal-shard-movement"
-    nothing = "owners never changed"
+    empty_reason = "owners never changed"
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,10 +66,13 @@ class RingMoves(Rule):
         old, new = before.f.get("probes"), after.f.get("probes")
         if not isinstance(old, list | tuple) or not isinstance(new, list | tuple):
             return
-        owned, own = (event.f.get("owners") for event in (before, after))
-        if not isinstance(owned, list | tuple) or not isinstance(own, list | tuple):
+        old_owners, new_owners = (event.f.get("owners") for event in (before, after))
+        if not isinstance(old_owners, list | tuple) or not isinstance(new_owners, list | tuple):
             return
-        left, joined = [each for each in owned if each not in own], [each for each in own if each not in owned]
+        left, joined = (
+            [each for each in old_owners if each not in new_owners],
+            [each for each in new_owners if each not in old_owners],
+        )
         self.verdict.checked += 1
         for number, (one, other) in enumerate(zip(old, new, strict=False)):
             if one != other and one not in left and other not in joined:
@@ -82,11 +85,11 @@ class RingMoves(Rule):
                 return
 
 
-class StaleOwner(Rule):
+class NoStaleOwner(Rule):
     """A plan is rejected if its node's owner changed after the plan was made."""
 
     name = "no-stale-owner"
-    nothing = "no plan from an earlier epoch was applied"
+    empty_reason = "no plan from an earlier epoch was applied"
 
     def on_place(self, event: Event) -> None:
         """Check a placement that was planned in an earlier epoch."""

@@ -9,47 +9,50 @@ from operator import eq
 from typing import Any
 
 from chaos.trace.checkers.base import REFS_MAX, Finding, Verdict
-from chaos.trace.checkers.offers import Offers
-from chaos.trace.checkers.snapshots import AppliedRanges, installs
-from chaos.trace.events import Event, Life, Trace
+from chaos.trace.checkers.offers import Allocatable
+from chaos.trace.checkers.snapshots import AppliedRanges, snapshot_installs
+from chaos.trace.events import Event, Incarnation, Trace
 
 Fields = dict[str, Any]
 
-APPLIED = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
+APPLIED_KINDS = ("job", "status", "place", "node", "preempt", "roll", "pool", "namespace")
 """Event kinds that a replica traces when it applies an entry."""
 
 
-def _applied(trace: Trace) -> dict[Life, list[Event]]:
+def _applied(trace: Trace) -> dict[Incarnation, list[Event]]:
     """Return the changes that each incarnation applied, in order. Incarnations with trace gaps are omitted.
 
     A snapshot install starts a new stream, keyed "incarnation#event", because entries may then be applied again.
     """
-    streams: dict[Life, list[Event]] = {}
-    replaced = {event.ref: event for events in installs(trace).values() for event in events}
-    now: dict[Life, Life] = {}
-    for event in trace.kind(*APPLIED, *(["disk"] if replaced else [])):
-        life = (event.n, event.inc)
+    streams: dict[Incarnation, list[Event]] = {}
+    replaced = {event.ref: event for events in snapshot_installs(trace).values() for event in events}
+    now: dict[Incarnation, Incarnation] = {}
+    for event in trace.kind(*APPLIED_KINDS, *(["disk"] if replaced else [])):
+        incarnation = (event.n, event.inc)
         if event.k == "disk":
             if event.ref in replaced:
-                now[life] = (event.n, f"{event.inc}#{event.i}")
-        elif event.number("index") > 0 and not trace.lives[life].gap:
-            streams.setdefault(now.get(life, life), []).append(event)
+                now[incarnation] = (event.n, f"{event.inc}#{event.i}")
+        elif event.number("index") > 0 and not trace.incarnations[incarnation].gap:
+            streams.setdefault(now.get(incarnation, incarnation), []).append(event)
     for events in streams.values():
         events.sort(key=lambda e: e.i)
     return streams
 
 
-def _applied_streams(trace: Trace, *kinds: str) -> dict[Life, list[Event]]:
+def _applied_streams(trace: Trace, *kinds: str) -> dict[Incarnation, list[Event]]:
     """Return the applied changes of these kinds, by incarnation."""
-    assert set(APPLIED).issuperset(kinds), "these event kinds are not traced on apply"
-    found = {life: [event for event in events if event.k in kinds] for life, events in trace.derive(_applied).items()}
-    return {life: events for life, events in found.items() if events}
+    assert set(APPLIED_KINDS).issuperset(kinds), "these event kinds are not traced on apply"
+    found = {
+        incarnation: [event for event in events if event.k in kinds]
+        for incarnation, events in trace.derive(_applied).items()
+    }
+    return {incarnation: events for incarnation, events in found.items() if events}
 
 
-def longest_views(trace: Trace, *kinds: str) -> list[tuple[Life, list[Event]]]:
+def applied_from_start(trace: Trace, *kinds: str) -> list[tuple[Incarnation, list[Event]]]:
     """Return each incarnation's applied changes from index 1 until it exits or installs a snapshot."""
     views = _applied_streams(trace, *kinds).items()
-    return sorted((life, events) for life, events in views if "#" not in life[1])
+    return sorted((incarnation, events) for incarnation, events in views if "#" not in incarnation[1])
 
 
 class _Node:
@@ -57,29 +60,29 @@ class _Node:
 
     def __init__(self) -> None:
         self.registered: Event | None = None
-        self.booked: dict[str, Event] = {}
+        self.allocated: dict[str, Event] = {}
         self.totals: Counter[str] = Counter()
         self.ports: dict[int | str, Event] = {}
 
-    def book(self, event: Event) -> None:
+    def allocate(self, event: Event) -> None:
         """Allocate an attempt's resources and ports."""
         self.release(event)
-        self.booked[_attempt(event)] = event
+        self.allocated[_attempt(event)] = event
         self._add(event, 1)
         for port in _ports(event):
             self.ports[port] = event
 
     def release(self, event: Event) -> None:
         """Free an attempt's resources and ports."""
-        booked = self.booked.pop(_attempt(event), None)
-        if booked is not None:
-            self._add(booked, -1)
-            for port in _ports(booked):
-                if self.ports.get(port) is booked:
+        allocated = self.allocated.pop(_attempt(event), None)
+        if allocated is not None:
+            self._add(allocated, -1)
+            for port in _ports(allocated):
+                if self.ports.get(port) is allocated:
                     del self.ports[port]
 
     def _add(self, event: Event, sign: int) -> None:
-        for resource, value in event.part("requests").items():
+        for resource, value in event.mapping("requests").items():
             self.totals[resource] += sign * value if isinstance(value, int) else 0
 
 
@@ -103,11 +106,11 @@ def capacity(trace: Trace) -> Finding:
     physical capacity.
     """
     verdict = Verdict("capacity")
-    for life, events in longest_views(trace, "place", "node", "pool"):
-        nodes, offers = dict[str, _Node](), Offers()
+    for incarnation, events in applied_from_start(trace, "place", "node", "pool"):
+        nodes, allocatable = dict[str, _Node](), Allocatable()
         for event in events:
             if event.k in ("node", "pool"):
-                offers.take(event)
+                allocatable.update(event)
             node = nodes.setdefault(event.text("node"), _Node())
             if event.k == "node":
                 node.registered = event
@@ -116,29 +119,29 @@ def capacity(trace: Trace) -> Finding:
             elif event.f.get("do") == "bind":
                 verdict.checked += 1
                 _check_ports(verdict, node, event)
-                node.book(event)
-                _check_fit(verdict, life[0], node, event, offers)
+                node.allocate(event)
+                _check_fit(verdict, incarnation[0], node, event, allocatable)
                 _check_gpus(verdict, node, event)
     return verdict.finding("nothing was placed")
 
 
-def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, offers: Offers) -> None:
+def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, allocatable: Allocatable) -> None:
     if node.registered is None:
         verdict.violated(
             f"{event.text('allocation')} was placed on {event.text('node')}, which never registered", event
         )
         return
-    offered_all, capacity = offers.of(event.text("node")), offers.capacity.get(event.text("node"), {})
-    for resource, alone in event.part("requests").items():
-        asked = node.totals[resource]
-        offered = offered_all.get(resource, 0 if "/" in resource else None)  # a node may lack an extended resource
-        if alone > capacity.get(resource, alone):  # overcommit does not apply to a single request
-            asked, offered = alone, capacity[resource]
-        if alone and offered is not None and asked > offered:
-            others = [other for other in islice(node.booked.values(), REFS_MAX) if other is not event]
+    limits, capacity = allocatable.of(event.text("node")), allocatable.capacity.get(event.text("node"), {})
+    for resource, single in event.mapping("requests").items():
+        requested = node.totals[resource]
+        limit = limits.get(resource, 0 if "/" in resource else None)  # a node may lack an extended resource
+        if single > capacity.get(resource, single):  # overcommit does not apply to a single request
+            requested, limit = single, capacity[resource]
+        if single and limit is not None and requested > limit:
+            others = [other for other in islice(node.allocated.values(), REFS_MAX) if other is not event]
             verdict.violated(
                 f"{event.text('node')} is over capacity at index {event.number('index')} (as applied by {seen_by}): "
-                f"{resource} {asked} of {offered}",
+                f"{resource} {requested} of {limit}",
                 node.registered,
                 event,
                 *others,
@@ -149,14 +152,14 @@ def _check_fit(verdict: Verdict, seen_by: str, node: _Node, event: Event, offers
 def _check_gpus(verdict: Verdict, node: _Node, event: Event) -> None:
     """Check that the shares of each GPU add up to at most one device."""
     for device in _devices(event):
-        sharing = [other for other in node.booked.values() if device in _devices(other)]
+        sharing = [other for other in node.allocated.values() if device in _devices(other)]
         if sum(_devices(other)[device] for other in sharing) > 1000:
             verdict.violated(f"GPU {device} of {event.text('node')} is over-allocated", *sharing[-REFS_MAX:])
 
 
 def _devices(event: Event) -> dict[int, int]:
     """Return the allocated thousandths by GPU index."""
-    gpus = event.part("gpus")
+    gpus = event.mapping("gpus")
     listed, share = gpus.get("devices"), gpus.get("thousandths")
     return dict.fromkeys(listed, share) if isinstance(listed, list | tuple) and isinstance(share, int) else {}
 
@@ -171,29 +174,29 @@ def _check_ports(verdict: Verdict, node: _Node, event: Event) -> None:
 def placeable(trace: Trace) -> Finding:
     """Check that, at the index of each placement, the job is not stopped and the node is ready."""
     verdict = Verdict("placeable")
-    for life, events in longest_views(trace, "place", "node", "job"):
-        closed: dict[str, Event] = {}
+    for incarnation, events in applied_from_start(trace, "place", "node", "job"):
+        ineligible: dict[str, Event] = {}
         for event in events:
-            do, about = event.f.get("do"), event.text("node" if event.k == "node" else "job")
+            do, subject = event.f.get("do"), event.text("node" if event.k == "node" else "job")
             if event.k == "place":
                 if do != "bind":
                     continue
                 verdict.checked += 1
-                for why in [closed[name] for name in (about, event.text("node")) if name in closed]:
+                for cause in [ineligible[name] for name in (subject, event.text("node")) if name in ineligible]:
                     verdict.violated(
                         f"{event.text('allocation')} was placed on {event.text('node')} at index "
-                        f"{event.number('index')} (as applied by {life[0]}), though {_closed_by(why)}",
-                        why,
+                        f"{event.number('index')} (as applied by {incarnation[0]}), though {_ineligible_reason(cause)}",
+                        cause,
                         event,
                     )
             elif do == "stop" or (event.k == "node" and do != "marks" and event.f.get("state") != "ready"):
-                closed[about] = event
+                ineligible[subject] = event
             elif do != "marks":
-                closed.pop(about, None)
+                ineligible.pop(subject, None)
     return verdict.finding("nothing was placed")
 
 
-def _closed_by(event: Event) -> str:
+def _ineligible_reason(event: Event) -> str:
     at = f"since index {event.number('index')}"
     return f"the node is {event.text('state')} {at}" if event.k == "node" else f"the job is stopped {at}"
 
@@ -201,29 +204,29 @@ def _closed_by(event: Event) -> str:
 def quota(trace: Trace) -> Finding:
     """Check that no placement takes a namespace over its quota. Lowering a quota does not stop allocations."""
     verdict = Verdict("quota")
-    for life, events in longest_views(trace, "place", "namespace"):
+    for incarnation, events in applied_from_start(trace, "place", "namespace"):
         quotas: dict[str, dict[str, int]] = {}
-        booked: dict[str, Event] = {}
-        taken: dict[str, Counter[str]] = {}
+        allocated: dict[str, Event] = {}
+        usage_by_namespace: dict[str, Counter[str]] = {}
         for event in events:
             if event.k == "namespace":
-                quotas[event.text("namespace")] = event.part("quota")
+                quotas[event.text("namespace")] = event.mapping("quota")
                 continue
             name, do = event.text("allocation").partition("/")[0], event.f.get("do")
-            has = taken.setdefault(name, Counter())
-            if do in ("bind", "release") and (before := booked.pop(_attempt(event), None)) is not None:
-                has.subtract(_taken_by(before))
+            usage = usage_by_namespace.setdefault(name, Counter())
+            if do in ("bind", "release") and (before := allocated.pop(_attempt(event), None)) is not None:
+                usage.subtract(_quota_usage(before))
             if do != "bind":
                 continue
-            booked[_attempt(event)] = event
-            more = _taken_by(event)
-            has.update(more)
-            for resource, most in quotas.get(name, {}).items():
+            allocated[_attempt(event)] = event
+            added = _quota_usage(event)
+            usage.update(added)
+            for resource, limit in quotas.get(name, {}).items():
                 verdict.checked += 1
-                if resource in more and type(most) is int and has[resource] > most:
+                if resource in added and type(limit) is int and usage[resource] > limit:
                     verdict.violated(
                         f"{event.text('allocation')} takes namespace {name} over its quota at index "
-                        f"{event.number('index')} (as applied by {life[0]}): {resource} {has[resource]} of {most}",
+                        f"{event.number('index')} (as applied by {incarnation[0]}): {resource} {usage[resource]} of {limit}",
                         event,
                     )
     return verdict.finding("nothing was placed under a quota")
@@ -232,11 +235,11 @@ def quota(trace: Trace) -> Finding:
 _QUOTAS = {"cpu_millicores": "cpu", "memory_bytes": "memory"}
 
 
-def _taken_by(bound: Event) -> dict[str, int]:
+def _quota_usage(bound: Event) -> dict[str, int]:
     """Return an attempt's usage, keyed by quota name."""
-    requests = bound.part("requests").items()
-    asked = {_QUOTAS.get(name, name): value for name, value in requests if value and type(value) is int}
-    return {"allocations": 1, **asked}
+    requests = bound.mapping("requests").items()
+    usage = {_QUOTAS.get(name, name): value for name, value in requests if value and type(value) is int}
+    return {"allocations": 1, **usage}
 
 
 def one_bind_per_attempt(trace: Trace) -> Finding:
@@ -246,7 +249,7 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
     collected, or when a submission restores allocations that a scale-down removed.
     """
     verdict = Verdict("one-bind-per-attempt")
-    for _, events in longest_views(trace, "place", "node", "job"):
+    for _, events in applied_from_start(trace, "place", "node", "job"):
         bound_of: dict[str, dict[str, Event]] = {}
         """The bound attempts of each job."""
         live: dict[str, Event] = {}
@@ -276,35 +279,35 @@ def one_bind_per_attempt(trace: Trace) -> Finding:
     return verdict.finding("nothing was placed")
 
 
-def applied_alike(trace: Trace) -> Finding:
+def deterministic_apply(trace: Trace) -> Finding:
     """Check that every replica makes the same changes at the same index (Raft paper §5.4.3).
 
     Between different versions, as during an upgrade, only the fields that both trace are compared.
     """
     verdict = Verdict("deterministic-apply")
-    programs = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
-    first_seen: dict[int, tuple[Life, list[Event]]] = {}
+    versions = {(event.n, event.inc): event.text("revision") for event in trace.kind("meta")}
+    first_seen: dict[int, tuple[Incarnation, list[Event]]] = {}
     streams = _applied_streams(trace, "place", "node", "job")
-    ends = {life: max(event.number("index") for event in events) for life, events in streams.items()}
-    for life, events in sorted(streams.items()):
+    ends = {incarnation: max(event.number("index") for event in events) for incarnation, events in streams.items()}
+    for incarnation, events in sorted(streams.items()):
         by_index: dict[int, list[Event]] = {}
         for event in events:
             by_index.setdefault(event.number("index"), []).append(event)
-        for index, mine in by_index.items():
-            other, theirs = first_seen.setdefault(index, (life, mine))
-            if other == life:
+        for index, own_events in by_index.items():
+            other, theirs = first_seen.setdefault(index, (incarnation, own_events))
+            if other == incarnation:
                 continue
             verdict.checked += 1
             # An incarnation may have traced only part of its last index.
-            partial = index in (ends[life], ends[other])
-            alike = eq if _program(programs, life) == _program(programs, other) else _agree
-            _compare(verdict, index, theirs, mine, alike, tolerant=partial)
+            partial = index in (ends[incarnation], ends[other])
+            equal = eq if _version(versions, incarnation) == _version(versions, other) else _agree
+            _compare(verdict, index, theirs, own_events, equal, tolerant=partial)
     return verdict.finding("no index was applied twice")
 
 
-def _program(programs: dict[Life, str], life: Life) -> str:
+def _version(versions: dict[Incarnation, str], incarnation: Incarnation) -> str:
     """Return the software version of an incarnation, ignoring any "#" suffix."""
-    return programs.get((life[0], life[1].partition("#")[0]), "")
+    return versions.get((incarnation[0], incarnation[1].partition("#")[0]), "")
 
 
 def _agree(one: Fields, other: Fields) -> bool:
@@ -317,19 +320,19 @@ def _compare(
     index: int,
     one: list[Event],
     two: list[Event],
-    alike: Callable[[Fields, Fields], bool],
+    equal: Callable[[Fields, Fields], bool],
     *,
     tolerant: bool,
 ) -> None:
     for a, b in zip(one, two, strict=False):
-        if a.k != b.k or not alike(a.f, b.f):
+        if a.k != b.k or not equal(a.f, b.f):
             verdict.violated(f"{a.n} and {b.n} applied different changes at index {index}", a, b)
             return
     if len(one) != len(two) and not tolerant:
         verdict.violated(f"{one[0].n} and {two[0].n} applied a different number of changes at {index}", one[0], two[0])
 
 
-def run_was_placed(trace: Trace) -> Finding:
+def start_requires_placement(trace: Trace) -> Finding:
     """Check that a node starts only attempts that were placed on it, under the epoch of that placement."""
     verdict = Verdict("start-requires-placement")
     bound: dict[tuple[str, int], Event] = {}
@@ -343,7 +346,7 @@ def run_was_placed(trace: Trace) -> Finding:
         epoch = event.number("epoch")
         placement = bound.get((event.text("allocation"), epoch))
         if placement is None:
-            if not applied.by_any(epoch):
+            if not applied.applied_by_any(epoch):
                 verdict.unknown(f"no replica's trace covers index {epoch}")
                 continue
             verdict.checked += 1

@@ -3,42 +3,42 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from chaos.trace.checkers.base import Finding, Rule, Verdict
-from chaos.trace.checkers.members import Roster, Rosters
-from chaos.trace.events import FLUSH_MS, Event, Life, Trace
-from chaos.trace.faults import STILL, Affliction, afflictions
+from chaos.trace.checkers.members import Configuration, ConfigurationTracker
+from chaos.trace.events import FLUSH_MS, Event, Incarnation, Trace
+from chaos.trace.faults import CLOCK_OR_PAUSE_FAULTS, FaultInterval, fault_intervals
 
 
 class _Durable:
     """Every log prefix that one replica has traced as durable."""
 
     def __init__(self) -> None:
-        self.top = 0
+        self.last_index = 0
         self.latest: Event | None = None
         self._pairs: set[tuple[int, str]] = set()
         self._known: set[int] = set()
         """Indexes in the current log whose prefix hash is known."""
-        self._untold: list[tuple[int, int]] = []
+        self._untraced: list[tuple[int, int]] = []
         """Index ranges whose `append` event is missing."""
 
-    def take(self, event: Event) -> None:
+    def update(self, event: Event) -> None:
         """Process an append or a snapshot install."""
         found, first = event.marks, event.number("first")
-        if 0 < first <= self.top and not event.f.get("recovered"):
+        if 0 < first <= self.last_index and not event.f.get("recovered"):
             self._known = {index for index in self._known if index < first}  # overwritten
         self._pairs.update(found)
         self._known.update([index for index, _ in found])
-        if first > self.top + 1 and event.number("snapshot") < 0:
-            self._untold.append((self.top + 1, first - 1))
-        self.top = max(self.top, event.number("index"))
+        if first > self.last_index + 1 and event.number("snapshot") < 0:
+            self._untraced.append((self.last_index + 1, first - 1))
+        self.last_index = max(self.last_index, event.number("index"))
         self.latest = event
 
     def has(self, index: int, ph: str) -> bool:
         """Return whether this prefix was durable. If no hash is known for `index`, check only the log's length."""
         if (index, ph) in self._pairs:
             return True
-        if index in self._known or index > self.top:
+        if index in self._known or index > self.last_index:
             return False
-        return not any(first <= index <= last for first, last in self._untold)
+        return not any(first <= index <= last for first, last in self._untraced)
 
 
 class CommitByQuorum(Rule):
@@ -49,32 +49,32 @@ class CommitByQuorum(Rule):
     """
 
     name = "commit-by-quorum"
-    nothing = "no commit in the trace"
+    empty_reason = "no commit in the trace"
 
     def __init__(self) -> None:
         super().__init__()
-        self._rosters = Rosters()
+        self._configs = ConfigurationTracker()
         self._durable: dict[str, _Durable] = {}
         self._highest = 0
-        self._short: list[tuple[Event, Roster | None, frozenset[str]]] = []
+        self._suspects: list[tuple[Event, Configuration | None, frozenset[str]]] = []
         self._replicas: set[str] = set()
-        self._leads: dict[Life, bool] = {}
+        self._leaders: dict[Incarnation, bool] = {}
 
     def on_note(self, event: Event) -> None:
         """Track configuration changes."""
-        self._rosters.note(event)
+        self._configs.note(event)
 
     def on_role(self, event: Event) -> None:
         """Track the replicas and which of them are leaders."""
         self._replicas.add(event.n)
-        self._leads[event.n, event.inc] = event.f.get("role") == "leader"
+        self._leaders[event.n, event.inc] = event.f.get("role") == "leader"
 
     def on_append(self, event: Event) -> None:
         """Record the durable entries."""
         durable = self._durable.get(event.n)
         if durable is None:
             durable = self._durable[event.n] = _Durable()
-        durable.take(event)
+        durable.update(event)
 
     def on_commit(self, event: Event) -> None:
         """Check the first commit of each index. A leader must use the newest configuration in its log (§6)."""
@@ -83,10 +83,10 @@ class CommitByQuorum(Rule):
             return
         self._highest = index
         self.verdict.checked += 1
-        sure = self._holders(event)
-        rosters = self._rosters.recent(event)[: 1 if self._leads.get((event.n, event.inc)) else None]
-        if not rosters or not any(roster.majority_of(sure) for roster in rosters):
-            self._short.append((event, rosters[0] if rosters else None, frozenset(sure)))
+        holders = self._holders(event)
+        configs = self._configs.recent(event)[: 1 if self._leaders.get((event.n, event.inc)) else None]
+        if not configs or not any(config.has_quorum(holders) for config in configs):
+            self._suspects.append((event, configs[0] if configs else None, frozenset(holders)))
 
     def _holders(self, commit: Event) -> list[str]:
         index, ph = commit.number("index"), commit.text("ph")
@@ -94,22 +94,24 @@ class CommitByQuorum(Rule):
 
     def finish(self, trace: Trace) -> None:
         """Recheck the commits that had no majority, allowing for late or missing `append` events."""
-        late = _LateAppends(trace) if self._short else None
-        for commit, roster, sure in self._short:
+        late = _LateAppends(trace) if self._suspects else None
+        for commit, config, holders in self._suspects:
             assert late is not None, "there is something to decide"
-            voters = roster.electorate if roster is not None else list(trace.voters)
-            soon = [v for v in voters if v not in sure and late.had(v, commit)]
-            blind = [v for v in voters if v not in {*sure, *soon} and trace.may_be_missing(v, commit.hlc)]
-            if _enough(roster, voters, {*sure, *soon}):
+            voters = config.all_voters if config is not None else list(trace.voters)
+            late_holders = [v for v in voters if v not in holders and late.had(v, commit)]
+            incomplete = [
+                v for v in voters if v not in {*holders, *late_holders} and trace.may_be_missing(v, commit.hlc)
+            ]
+            if _is_quorum(config, voters, {*holders, *late_holders}):
                 continue
-            shown = ", ".join(sorted(sure & {*voters})) or "no replica"
+            shown = ", ".join(sorted(holders & {*voters})) or "no replica"
             text = f"index {commit.number('index')} was committed by {commit.n} while durable on {shown}"
-            if _enough(roster, voters, {*sure, *soon, *blind}):
-                self.verdict.retract(f"{text}; the trace of {', '.join(blind)} may be truncated")
+            if _is_quorum(config, voters, {*holders, *late_holders, *incomplete}):
+                self.verdict.retract(f"{text}; the trace of {', '.join(incomplete)} may be truncated")
             else:
-                latest = [d.latest for v, d in self._durable.items() if v in sure and d.latest is not None]
-                told = [roster.told] if roster is not None else []
-                self.verdict.violated(f"{text}: no majority of {len(voters)}", commit, *told, *latest)
+                latest = [d.latest for v, d in self._durable.items() if v in holders and d.latest is not None]
+                evidence = [config.event] if config is not None else []
+                self.verdict.violated(f"{text}: no majority of {len(voters)}", commit, *evidence, *latest)
 
 
 class _LateAppends:
@@ -118,7 +120,7 @@ class _LateAppends:
     def __init__(self, trace: Trace) -> None:
         self._of: dict[str, list[Event]] = {}
         for event in trace.kind("append"):
-            if not trace.is_whole(event.n):
+            if not trace.is_complete(event.n):
                 self._of.setdefault(event.n, []).append(event)
 
     def had(self, voter: str, commit: Event) -> bool:
@@ -128,19 +130,19 @@ class _LateAppends:
         for event in self._of.get(voter, ()):
             if event.ms > commit.ms + FLUSH_MS:
                 break
-            durable.take(event)
+            durable.update(event)
         return durable.has(index, ph)
 
 
-def _enough(roster: Roster | None, voters: list[str], nodes: Collection[str]) -> bool:
-    if roster is not None:
-        return roster.majority_of(nodes)
+def _is_quorum(config: Configuration | None, voters: list[str], nodes: Collection[str]) -> bool:
+    if config is not None:
+        return config.has_quorum(nodes)
     return 2 * sum(voter in nodes for voter in voters) > len(voters)
 
 
-PATIENCE = 3.0
+STEP_DOWN_TIMEOUTS = 3.0
 """Election timeouts within which a leader without a quorum must step down, allowing for a slow clock."""
-TOLD_S = 0.1
+TRACE_DELAY_S = 0.1
 
 
 def cut_off_leader_steps_down(trace: Trace) -> Finding:
@@ -149,114 +151,121 @@ def cut_off_leader_steps_down(trace: Trace) -> Finding:
     Such a leader cannot renew leases or serve reads, so its clients would wait in vain.
     """
     verdict = Verdict("cut-off-leader-steps-down")
-    found = trace.derive(afflictions)
-    patience_s = _patience(trace)
-    rosters = Rosters()
-    terms: dict[Life, tuple[Event, list[Roster]]] = {}
-    spans: list[tuple[Event, list[Roster], float]] = []
+    found = trace.derive(fault_intervals)
+    limit_s = _step_down_limits(trace)
+    configs = ConfigurationTracker()
+    terms: dict[Incarnation, tuple[Event, list[Configuration]]] = {}
+    spans: list[tuple[Event, list[Configuration], float]] = []
     for event in trace.kind("note", "role", "disk"):
-        life = (event.n, event.inc)
+        incarnation = (event.n, event.inc)
         if event.k == "disk":
-            if event.text("err") and life in terms:  # a disk error stops Raft before the process exits
-                spans.append((*terms.pop(life), event.t))
+            if event.text("err") and incarnation in terms:  # a disk error stops Raft before the process exits
+                spans.append((*terms.pop(incarnation), event.t))
             continue
         if event.k == "note":
-            news = rosters.note(event)
-            if news is not None and life in terms:
-                terms[life][1].append(news)
+            changed = configs.note(event)
+            if changed is not None and incarnation in terms:
+                terms[incarnation][1].append(changed)
             continue
-        led = terms.pop(life, None)
+        led = terms.pop(incarnation, None)
         if led is not None:
             spans.append((*led, event.t))
-        roster = rosters.of(event)
-        if event.f.get("role") == "leader" and roster is not None:
-            terms[life] = (event, [roster])
-    for life, (event, known) in terms.items():
-        spans.append((event, known, (trace.lives[life].last_hlc >> 16) / 1000))  # leads until its last event
+        config = configs.of(event)
+        if event.f.get("role") == "leader" and config is not None:
+            terms[incarnation] = (event, [config])
+    for incarnation, (event, known) in terms.items():
+        spans.append(
+            (event, known, (trace.incarnations[incarnation].last_hlc >> 16) / 1000)
+        )  # leads until its last event
     for leader, known, end_s in spans:
-        patience = patience_s.get((leader.n, leader.inc), 0.0)
-        if patience > TOLD_S:
-            _check_reign(verdict, found, leader, known, end_s, patience)
+        own_limit_s = limit_s.get((leader.n, leader.inc), 0.0)
+        if own_limit_s > TRACE_DELAY_S:
+            _check_leadership(verdict, found, leader, known, end_s, own_limit_s)
     return verdict.finding("no leader was partitioned from its majority for long enough")
 
 
-def _patience(trace: Trace) -> dict[Life, float]:
+def _step_down_limits(trace: Trace) -> dict[Incarnation, float]:
     """Return each incarnation's time limit for stepping down, based on its longest traced election timeout."""
     timeout_ms = {(e.n, e.inc): e.number("election_ms") for e in trace.kind("store")}
     for event in trace.kind("note"):
-        life = (event.n, event.inc)
-        if event.f.get("waits") == "election" and life in timeout_ms:
-            timeout_ms[life] = max(timeout_ms[life], event.number("timeout_ms"))
-    return {life: ms * PATIENCE / 1000 + TOLD_S for life, ms in timeout_ms.items()}
+        incarnation = (event.n, event.inc)
+        if event.f.get("waits") == "election" and incarnation in timeout_ms:
+            timeout_ms[incarnation] = max(timeout_ms[incarnation], event.number("timeout_ms"))
+    return {incarnation: ms * STEP_DOWN_TIMEOUTS / 1000 + TRACE_DELAY_S for incarnation, ms in timeout_ms.items()}
 
 
-def _check_reign(
-    verdict: Verdict, found: tuple[Affliction, ...], leader: Event, known: list[Roster], end_s: float, patience_s: float
+def _check_leadership(
+    verdict: Verdict,
+    found: tuple[FaultInterval, ...],
+    leader: Event,
+    known: list[Configuration],
+    end_s: float,
+    limit_s: float,
 ) -> None:
     """Check one leadership against each fault that, with the other active faults, cuts the leader off.
 
     `known` lists the leader's configurations in order. Reaching a quorum of any one in use at the time is enough.
     """
     for each in found:
-        start_s = max(each.whole_s[0], leader.t)
-        if not each.overlaps(leader.t, end_s) or each.kind in STILL:
+        start_s = max(each.effective_s[0], leader.t)
+        if not each.overlaps(leader.t, end_s) or each.kind in CLOCK_OR_PAUSE_FAULTS:
             continue
-        until_s = start_s + patience_s
-        if each.whole_s[1] < until_s:
+        until_s = start_s + limit_s
+        if each.effective_s[1] < until_s:
             continue
-        still = [f for f in found if f.kind in STILL and f.touches(leader.n)]
-        if any(f.overlaps(start_s, until_s) for f in still):
+        pauses = [f for f in found if f.kind in CLOCK_OR_PAUSE_FAULTS and f.touches(leader.n)]
+        if any(f.overlaps(start_s, until_s) for f in pauses):
             continue
-        apart = [f for f in found if f.lasts_through(start_s, until_s)]
-        then = [
-            roster
-            for roster, after in zip(known, [*known[1:], None], strict=True)
-            if roster.told.t <= until_s and (after is None or after.told.t >= start_s)
+        active_faults = [f for f in found if f.lasts_through(start_s, until_s)]
+        in_use = [
+            config
+            for config, after in zip(known, [*known[1:], None], strict=True)
+            if config.event.t <= until_s and (after is None or after.event.t >= start_s)
         ]
-        if any(roster.majority_of(_reached(leader.n, roster, apart)) for roster in then):
+        if any(config.has_quorum(_reachable(leader.n, config, active_faults)) for config in in_use):
             continue
         verdict.checked += 1
         if end_s > until_s:
             verdict.violated(
-                f"{leader.n} still led term {leader.number('term')}, {1000 * patience_s:.0f} ms after a "
+                f"{leader.n} still led term {leader.number('term')}, {1000 * limit_s:.0f} ms after a "
                 f"{each.kind} fault cut it off from every majority",
                 each.fault,
                 leader,
             )
 
 
-def _reached(leader: str, roster: Roster, apart: list[Affliction]) -> set[str]:
+def _reachable(leader: str, config: Configuration, active_faults: list[FaultInterval]) -> set[str]:
     """Return the voters that no fault separates from the leader."""
-    return {v for v in roster.electorate if v == leader or not any(f.parts(leader, v) for f in apart)}
+    return {v for v in config.all_voters if v == leader or not any(f.separates(leader, v) for f in active_faults)}
 
 
 class CommitsOwnTerm(Rule):
     """A leader commits by counting replicas only for entries of its own term (§5.4.2)."""
 
     name = "commits-own-term"
-    nothing = "no leader committed anything"
+    empty_reason = "no leader committed anything"
 
     def __init__(self) -> None:
         super().__init__()
-        self._leads: dict[Life, Event] = {}
+        self._leaders: dict[Incarnation, Event] = {}
 
     def on_role(self, event: Event) -> None:
         """Track which incarnations are leaders."""
         if event.f.get("role") == "leader":
-            self._leads[event.n, event.inc] = event
+            self._leaders[event.n, event.inc] = event
         else:
-            self._leads.pop((event.n, event.inc), None)
+            self._leaders.pop((event.n, event.inc), None)
 
     def on_commit(self, event: Event) -> None:
         """Check a leader's commit. A follower's commit may end at an entry of an earlier term."""
-        leads = self._leads.get((event.n, event.inc))
-        if leads is None:
+        election = self._leaders.get((event.n, event.inc))
+        if election is None:
             return
         self.verdict.checked += 1
-        if event.number("last_term") != leads.number("term"):
+        if event.number("last_term") != election.number("term"):
             self.verdict.violated(
-                f"{event.n} leads term {leads.number('term')} and committed {event.number('index')}, an entry of term "
+                f"{event.n} leads term {election.number('term')} and committed {event.number('index')}, an entry of term "
                 f"{event.number('last_term')}",
-                leads,
+                election,
                 event,
             )

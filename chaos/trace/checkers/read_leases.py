@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.events import Event, Life
+from chaos.trace.events import Event, Incarnation
 
 
-class OldLeaseWaitedOut(Rule):
+class LeaderLeaseWait(Rule):
     """A new leader commits nothing until one lease duration after the last entry of an earlier term.
 
     The entry's creation time is known only to within a disk write, so half the lease is required. If a disk stalled,
@@ -15,21 +15,21 @@ class OldLeaseWaitedOut(Rule):
     """
 
     name = "leader-lease-wait"
-    nothing = "no leader succeeded one that could hold a lease"
+    empty_reason = "no leader succeeded one that could hold a lease"
 
     def __init__(self) -> None:
         super().__init__()
-        self._lease_s: dict[Life, float] = {}
+        self._lease_s: dict[Incarnation, float] = {}
         self._first: dict[tuple[int, str], Event] = {}
         """The first `append` event of each (index, prefix hash)."""
-        self._ends: dict[Life, Event] = {}
-        self._handed: dict[Life, bool] = {}
-        self._elected: dict[Life, tuple[Event, Event]] = {}
+        self._last_append: dict[Incarnation, Event] = {}
+        self._by_transfer: dict[Incarnation, bool] = {}
+        self._elected: dict[Incarnation, tuple[Event, Event]] = {}
         """(election, last append before it) of each leader that has not committed yet."""
-        self._leads: dict[Life, int] = {}
-        self._led_by: dict[int, Life] = {}
+        self._term_led: dict[Incarnation, int] = {}
+        self._led_by: dict[int, Incarnation] = {}
         """The leader of each term. A re-elected leader need not wait for its own lease."""
-        self._over_s: dict[int, float] = {}
+        self._stepped_down_s: dict[int, float] = {}
         """The time at which each term's leader stepped down."""
 
     def on_note(self, event: Event) -> None:
@@ -41,37 +41,41 @@ class OldLeaseWaitedOut(Rule):
         """Record when entries first became durable."""
         for pair in event.marks:
             self._first.setdefault(pair, event)
-        self._ends[event.n, event.inc] = event
+        self._last_append[event.n, event.inc] = event
 
     def on_role(self, event: Event) -> None:
         """Track elections, transfers and step-downs."""
-        life = (event.n, event.inc)
-        self._elected.pop(life, None)
-        if led := self._leads.pop(life, 0):
-            self._over_s[led] = event.t
+        incarnation = (event.n, event.inc)
+        self._elected.pop(incarnation, None)
+        if led := self._term_led.pop(incarnation, 0):
+            self._stepped_down_s[led] = event.t
         if event.f.get("role") == "leader":
-            self._leads[life] = event.number("term")
-            self._led_by[event.number("term")] = life
+            self._term_led[incarnation] = event.number("term")
+            self._led_by[event.number("term")] = incarnation
         if event.f.get("role") == "candidate":
-            self._handed[life] = "hands its leadership over" in event.text("why")
-        elif event.f.get("role") == "leader" and life in self._ends and not self._handed.get(life):
-            self._elected[life] = (event, self._ends[life])
+            self._by_transfer[incarnation] = "hands its leadership over" in event.text("why")
+        elif (
+            event.f.get("role") == "leader"
+            and incarnation in self._last_append
+            and not self._by_transfer.get(incarnation)
+        ):
+            self._elected[incarnation] = (event, self._last_append[incarnation])
 
     def on_commit(self, event: Event) -> None:
         """Check the time of a leader's first commit."""
-        life = (event.n, event.inc)
-        lease_s = self._lease_s.get(life, 0)
-        elected = self._elected.pop(life, None)
+        incarnation = (event.n, event.inc)
+        lease_s = self._lease_s.get(incarnation, 0)
+        elected = self._elected.pop(incarnation, None)
         if elected is None or not lease_s:
             return
         leader, end = elected
-        if end.number("index") <= 1 or self._led_by.get(end.number("last_term")) == life:
+        if end.number("index") <= 1 or self._led_by.get(end.number("last_term")) == incarnation:
             return
         first = self._first.get((end.number("index"), end.text("ph")), end)
-        made_s = min(first.t, self._over_s.get(end.number("last_term"), first.t))
+        created_s = min(first.t, self._stepped_down_s.get(end.number("last_term"), first.t))
         self.verdict.checked += 1
-        if event.t < made_s + lease_s / 2:
-            waited_ms = 1000 * (event.t - made_s)
+        if event.t < created_s + lease_s / 2:
+            waited_ms = 1000 * (event.t - created_s)
             self.verdict.violated(
                 f"{event.n} committed {waited_ms:.0f} ms after an entry of the previous leader, whose lease lasts "
                 f"for {1000 * lease_s:.0f} ms",

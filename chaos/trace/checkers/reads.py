@@ -16,23 +16,23 @@ def no_stale_read(trace: Trace) -> Finding:
     """
     verdict = Verdict("no-stale-read")
     newest: Event | None = None
-    asked: dict[tuple[str, str], Event | None] = {}
+    pending_reads: dict[tuple[str, str], Event | None] = {}
     for event in sorted(trace.kind("op"), key=_BY_TIME):
         phase, key = event.f.get("ph"), (event.text("id"), event.text("client"))
         if event.f.get("stale") is True:
             continue
         if phase == "invoke":
             if event.f.get("op") == "read":
-                asked[key] = newest if newest is None or newest.t < event.t else None
+                pending_reads[key] = newest if newest is None or newest.t < event.t else None
             continue
-        index = event.part("value").get("index")
+        index = event.mapping("value").get("index")
         if phase != "ok" or not isinstance(index, int):
             continue
-        if key in asked:
-            before = asked.pop(key)
+        if key in pending_reads:
+            before = pending_reads.pop(key)
             if before is not None:
                 verdict.checked += 1
-                known = before.part("value")["index"]
+                known = before.mapping("value")["index"]
                 if index < known:
                     verdict.violated(
                         f"{event.text('id')} read index {index}, but began after {before.text('id')} had "
@@ -40,6 +40,6 @@ def no_stale_read(trace: Trace) -> Finding:
                         before,
                         event,
                     )
-        if newest is None or index > newest.part("value")["index"]:
+        if newest is None or index > newest.mapping("value")["index"]:
             newest = event
     return verdict.finding("no read began after another operation completed")

@@ -3,29 +3,29 @@ from __future__ import annotations
 from typing import Any
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.checkers.processes import Attempt, attempt_of
-from chaos.trace.checkers.snapshots import REPLACED
-from chaos.trace.events import Event, Life
+from chaos.trace.checkers.processes import AttemptId, attempt_of
+from chaos.trace.checkers.snapshots import STATE_REPLACED
+from chaos.trace.events import Event, Incarnation
 
 
 class StatusInOrder(Rule):
     """An attempt's status reports are applied in increasing sequence order, until its node has to resend them all."""
 
     name = "status-in-order"
-    nothing = "no report was applied twice for an attempt"
+    empty_reason = "no report was applied twice for an attempt"
 
     def __init__(self) -> None:
         super().__init__()
-        self._last: dict[Life, dict[tuple[str, Attempt], tuple[int, Event]]] = {}
-        self._known: dict[Life, dict[str, Event]] = {}
+        self._last: dict[Incarnation, dict[tuple[str, AttemptId], tuple[int, Event]]] = {}
+        self._known: dict[Incarnation, dict[str, Event]] = {}
 
     def on_status(self, event: Event) -> None:
         """Check the sequence numbers of the applied reports."""
-        mine, node = self._last.setdefault((event.n, event.inc), {}), event.text("node")
+        sequences, node = self._last.setdefault((event.n, event.inc), {}), event.text("node")
         for allocation, epoch, sequence, _ in event.rows("reports", str, int, int, str):
             key = (node, (allocation, epoch))
-            before = mine.get(key)
-            mine[key] = (sequence, event)
+            before = sequences.get(key)
+            sequences[key] = (sequence, event)
             if before is None:
                 continue
             self.verdict.checked += 1
@@ -38,32 +38,32 @@ class StatusInOrder(Rule):
 
     def on_node(self, event: Event) -> None:
         """Reset the sequences of a node that was lost or has a new sandboxer."""
-        life, node = (event.n, event.inc), event.text("node")
-        known = self._known.setdefault(life, {}).get(node)
+        incarnation, node = (event.n, event.inc), event.text("node")
+        known = self._known.setdefault(incarnation, {}).get(node)
         if event.f.get("do") not in ("register", "lost"):
             return
-        self._known[life][node] = event
+        self._known[incarnation][node] = event
         same = known is not None and all(known.f.get(name) == event.f.get(name) for name in ("do", "incarnation"))
         if event.f.get("do") == "lost" or not same:
-            mine = self._last.get(life, {})
-            for key in [key for key in mine if key[0] == node]:
-                del mine[key]
+            sequences = self._last.get(incarnation, {})
+            for key in [key for key in sequences if key[0] == node]:
+                del sequences[key]
 
     def on_disk(self, event: Event) -> None:
         """Reset the sequences when a snapshot replaces the state."""
-        if event.f.get("op") in REPLACED:
+        if event.f.get("op") in STATE_REPLACED:
             self._last.pop((event.n, event.inc), None)
 
 
-class ExitsHappened(Rule):
+class ExitStatusAccurate(Rule):
     """A reported exit status matches what the kernel saw. An unobserved status is reported as unknown."""
 
     name = "exit-status-accurate"
-    nothing = "no kernel exit events in the trace"
+    empty_reason = "no kernel exit events in the trace"
 
     def __init__(self) -> None:
         super().__init__()
-        self._ended: dict[tuple[str, Attempt], Event] = {}
+        self._ended: dict[tuple[str, AttemptId], Event] = {}
 
     def on_run(self, event: Event) -> None:
         """Record the kernel's exit status, or compare a reported one with it."""
@@ -73,25 +73,25 @@ class ExitsHappened(Rule):
             return
         if event.f.get("do") != "exit":
             return
-        told, happened = event.part("exit"), self._ended.get(key)
-        if happened is None or told.get("status_known") is not True:
+        reported, actual = event.mapping("exit"), self._ended.get(key)
+        if actual is None or reported.get("status_known") is not True:
             return
         self.verdict.checked += 1
         for name in ("code", "signal"):
-            if name in happened.f and happened.f[name] != told.get(name):
+            if name in actual.f and actual.f[name] != reported.get(name):
                 self.verdict.violated(
-                    f"{key[1][0]} ended with {name} {happened.f[name]} on {event.n}, which reported {told.get(name)}",
-                    happened,
+                    f"{key[1][0]} ended with {name} {actual.f[name]} on {event.n}, which reported {reported.get(name)}",
+                    actual,
                     event,
                 )
                 return
 
 
-class OneEffect(Rule):
+class AtMostOneEffect(Rule):
     """A resource that checks fencing tokens never accepts a token lower than one it has already accepted."""
 
     name = "at-most-one-effect"
-    nothing = "no token was presented"
+    empty_reason = "no token was presented"
 
     def __init__(self) -> None:
         super().__init__()

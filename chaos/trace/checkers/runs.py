@@ -2,12 +2,12 @@ from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import Affliction, afflictions, beyond_promise
-from chaos.trace.runs import Attempt, attempts, meetings, overlap_ms
+from chaos.trace.faults import FaultInterval, fault_intervals, timing_fault
+from chaos.trace.runs import Attempt, attempts, overlap_candidates, overlap_ms
 
-ORDERED_END = "sandboxer stops its workloads"
+SHUTDOWN_NOTE = "sandboxer stops its workloads"
 """The note that a sandboxer traces before it stops all workloads on shutdown."""
-GIVEN = ("grant", "renew")
+GRANT_ACTIONS = ("grant", "renew")
 STOPPING_JOB = ("submit", "stop", "collect")
 STOPPING_NODE = ("lost", "state")
 OUT_OF_SERVICE = "skerry/out-of-service"
@@ -23,28 +23,28 @@ def at_most_one_process(trace: Trace) -> Finding:
     An `on_disconnect: replace` attempt may overlap with one that was placed after its node was declared lost.
     """
     verdict = Verdict("at-most-one-process")
-    given_up = _given_up(trace)
-    for older, newer in meetings(trace):
-        if older.node in given_up and given_up[older.node].hlc < newer.started.hlc:
+    declared_off = _declared_off(trace)
+    for older, newer in overlap_candidates(trace):
+        if older.node in declared_off and declared_off[older.node].hlc < newer.started.hlc:
             continue
-        both = overlap_ms(older, newer)
-        if both and _replaced_after_loss(trace, older, newer):
+        overlap = overlap_ms(older, newer)
+        if overlap and _replaced_after_loss(trace, older, newer):
             verdict.checked += 1
             continue
         if older.ended is None and not older.certain:
             verdict.unknown(f"the end of {older.allocation} epoch {older.epoch} on {older.node} is not in the trace")
             continue
-        beyond = _beyond(trace, older, newer) if both else None
-        if beyond is not None:
-            verdict.unknown(f"{older.allocation} ran twice at once under {beyond.kind}, which voids the guarantee")
+        timing = _voiding_fault(trace, older, newer) if overlap else None
+        if timing is not None:
+            verdict.unknown(f"{older.allocation} ran twice at once under {timing.kind}, which voids the guarantee")
             continue
         verdict.checked += 1
-        if both:
-            shown = [event for event in (older.started, newer.started, older.ended) if event is not None]
+        if overlap:
+            evidence = [event for event in (older.started, newer.started, older.ended) if event is not None]
             verdict.violated(
                 f"{older.allocation} ran on {older.node} (epoch {older.epoch}) and on {newer.node} "
-                f"(epoch {newer.epoch}) at once, for {both} ms",
-                *shown,
+                f"(epoch {newer.epoch}) at once, for {overlap} ms",
+                *evidence,
             )
     if verdict.checked == 0 and not verdict.undecided:
         verdict.checked = sum(1 for found in attempts(trace).values() if len(found) == 1)
@@ -103,35 +103,35 @@ def surplus_copy_stops(trace: Trace) -> Finding:
 
 def _fault_free_until(trace: Trace, node: str, since_s: float, length_s: float) -> float:
     """Return the end of the first period of `length_s` after `since_s` without a fault on the node or a replica."""
-    for fault in trace.derive(afflictions):
+    for fault in trace.derive(fault_intervals):
         relevant = not fault.nodes or any(map(fault.touches, (node, *trace.voters)))
         if relevant and fault.overlaps(since_s, since_s + length_s):
             since_s = fault.until_s
     return since_s + length_s
 
 
-def _given_up(trace: Trace) -> dict[str, Event]:
+def _declared_off(trace: Trace) -> dict[str, Event]:
     """Return, by node, the first event in which an operator declared it out of service or removed it."""
     found: dict[str, Event] = {}
     for event in trace.kind("node"):
-        off = any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.many("taints"))
+        off = any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.sequence("taints"))
         if off or event.f.get("do") == "removed":
             found.setdefault(event.text("node"), event)
     return found
 
 
-def _beyond(trace: Trace, older: Attempt, newer: Attempt) -> Affliction | None:
+def _voiding_fault(trace: Trace, older: Attempt, newer: Attempt) -> FaultInterval | None:
     """Return a timing fault on the older node or on any replica that voids the guarantee, if there is one."""
-    return beyond_promise(trace, (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000)
+    return timing_fault(trace, (older.node, *trace.voters), older.start_ms / 1000, newer.start_ms / 1000)
 
 
-def absence_never_stops(trace: Trace) -> Finding:
+def no_unrequested_stop(trace: Trace) -> Finding:
     """Check that a node stops a workload only for a committed change, a deadline, lease expiry or shutdown."""
     verdict = Verdict("no-unrequested-stop")
-    orders = _orders(trace)
+    causes = _stop_causes(trace)
     expired: dict[str, Event] = {}
     timed_out: set[tuple[str, str, int]] = set()
-    ends = [event for event in trace.kind("note") if event.text("text") == ORDERED_END]
+    shutdowns = [event for event in trace.kind("note") if event.text("text") == SHUTDOWN_NOTE]
     reached = max((event.number("index") for event in trace.kind("apply")), default=0)
     for event in trace.kind("run", "lease"):
         if event.k == "lease":
@@ -142,11 +142,13 @@ def absence_never_stops(trace: Trace) -> Finding:
             timed_out.add(attempt)
         if event.f.get("do") not in ("stop", "fenced"):
             continue
-        ordered = event.f.get("do") == "stop" and (_ordered(event, orders) or _leaves(event, ends))
-        if ordered or event.n in expired or attempt in timed_out:
+        requested = event.f.get("do") == "stop" and (
+            _was_requested(event, causes) or _is_shutting_down(event, shutdowns)
+        )
+        if requested or event.n in expired or attempt in timed_out:
             verdict.checked += 1
             continue
-        if trace.lives[event.n, event.inc].gap:
+        if trace.incarnations[event.n, event.inc].gap:
             verdict.unknown(f"the trace of {event.n} has gaps")
             continue
         verdict.checked += 1
@@ -166,17 +168,17 @@ def _note_lease(event: Event, expired: dict[str, Event]) -> None:
     """
     if event.f.get("do") == "expire":
         expired[event.n] = event
-    elif is_given(event) and event.n in expired and event.ms > expired[event.n].ms:
+    elif is_lease_granted(event) and event.n in expired and event.ms > expired[event.n].ms:
         del expired[event.n]
 
 
-def is_given(event: Event) -> bool:
+def is_lease_granted(event: Event) -> bool:
     """Return whether the event grants or renews a lease that still has time left."""
     left_ms = event.f.get("left_ms", 1)
-    return event.f.get("do") in GIVEN and isinstance(left_ms, int) and left_ms > 0
+    return event.f.get("do") in GRANT_ACTIONS and isinstance(left_ms, int) and left_ms > 0
 
 
-def _orders(trace: Trace) -> dict[str, list[Event]]:
+def _stop_causes(trace: Trace) -> dict[str, list[Event]]:
     """Return the committed changes that can cause a stop, by job, node and allocation."""
     found: dict[str, list[Event]] = {}
     for event in trace.kind("job"):
@@ -185,31 +187,31 @@ def _orders(trace: Trace) -> dict[str, list[Event]]:
     for event in trace.kind("roll"):
         if event.f.get("phase") == "run":  # a cron run replaces the previous run
             found.setdefault(f"job {event.text('job')}", []).append(event)
-        for ordinal in event.many("replaced"):  # a rollback can come long after any submission
+        for ordinal in event.sequence("replaced"):  # a rollback can come long after any submission
             found.setdefault(f"allocation {event.text('job')}.{ordinal}", []).append(event)
     for event in trace.kind("node"):
         if event.f.get("do") in STOPPING_NODE:
             found.setdefault(f"node {event.text('node')}", []).append(event)
-        for allocation in event.many("evicted"):
+        for allocation in event.sequence("evicted"):
             found.setdefault(f"allocation {allocation}", []).append(event)
     for event in trace.kind("place"):
         if event.f.get("do") == "bind":
             found.setdefault(f"allocation {event.text('allocation')}", []).append(event)
     for event in trace.kind("preempt"):
-        for victim in event.many("victims"):
+        for victim in event.sequence("victims"):
             found.setdefault(f"allocation {victim}", []).append(event)
     return found
 
 
-def _ordered(stop: Event, orders: dict[str, list[Event]]) -> bool:
+def _was_requested(stop: Event, causes: dict[str, list[Event]]) -> bool:
     """Return whether a change committed after the placement and before the stop explains it."""
     allocation, epoch = stop.text("allocation"), stop.number("epoch")
     job = allocation.rpartition(".")[0]
-    wanted = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
-    told = [event for key in wanted for event in orders.get(key, [])]
-    return any(event.number("index") > epoch and event.hlc <= stop.hlc for event in told)
+    keys = [f"job {job}", f"node {stop.n}", f"allocation {allocation}"]
+    candidates = [event for key in keys for event in causes.get(key, [])]
+    return any(event.number("index") > epoch and event.hlc <= stop.hlc for event in candidates)
 
 
-def _leaves(stop: Event, ends: list[Event]) -> bool:
+def _is_shutting_down(stop: Event, shutdowns: list[Event]) -> bool:
     """Return whether the sandboxer was already shutting down."""
-    return any((end.n, end.inc) == (stop.n, stop.inc) and end.i < stop.i for end in ends)
+    return any((end.n, end.inc) == (stop.n, stop.inc) and end.i < stop.i for end in shutdowns)

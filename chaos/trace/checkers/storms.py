@@ -1,15 +1,15 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Rule
-from chaos.trace.events import Event, Life
+from chaos.trace.events import Event, Incarnation
 
-WINDOW_S = 60.0 * 0.99
+LOSS_WINDOW_S = 60.0 * 0.99
 """One minute, less the allowed clock error."""
-NODES = 3
-PERCENT = 20
+LOST_NODES_MAX = 3
+LOST_PERCENT_MAX = 20
 
 
-class StormsPaused(Rule):
+class NodeLossRateLimit(Rule):
     """A leader declares at most 3 nodes or 20% of all nodes lost per minute, whichever is more.
 
     Many nodes going silent at once suggests a network fault. Nodes still silent a minute later are exempt from the
@@ -17,12 +17,12 @@ class StormsPaused(Rule):
     """
 
     name = "node-loss-rate-limit"
-    nothing = "no node was declared lost"
+    empty_reason = "no node was declared lost"
 
     def __init__(self) -> None:
         super().__init__()
         self._known: set[str] = set()
-        self._lost: dict[Life, dict[str, Event]] = {}
+        self._lost: dict[Incarnation, dict[str, Event]] = {}
         """By leader, the latest loss event of each node."""
 
     def on_role(self, event: Event) -> None:
@@ -39,11 +39,11 @@ class StormsPaused(Rule):
         """Check the rate when a node is declared lost."""
         if event.f.get("do") != "lost":
             return
-        mine = self._lost.setdefault((event.n, event.inc), {})
-        mine[event.text("node")] = event
-        recent = [lost for lost in mine.values() if _due_s(lost) > event.t - WINDOW_S]
+        losses = self._lost.setdefault((event.n, event.inc), {})
+        losses[event.text("node")] = event
+        recent = [lost for lost in losses.values() if _due_s(lost) > event.t - LOSS_WINDOW_S]
         self.verdict.checked += 1
-        if len(recent) > NODES and 100 * len(recent) > PERCENT * len(self._known):
+        if len(recent) > LOST_NODES_MAX and 100 * len(recent) > LOST_PERCENT_MAX * len(self._known):
             self.verdict.violated(
                 f"{event.n} declared {len(recent)} of {len(self._known)} nodes lost within a minute", *recent
             )
@@ -51,5 +51,5 @@ class StormsPaused(Rule):
 
 def _due_s(lost: Event) -> float:
     """Return the earliest time at which the node could have been declared lost."""
-    owed_ms = sum(max(0, lost.number(name)) for name in ("lease_ms", "grace_ms", "delta_ms"))
-    return lost.t - (lost.number("silent_ms") - owed_ms) / 1000
+    required_ms = sum(max(0, lost.number(name)) for name in ("lease_ms", "grace_ms", "delta_ms"))
+    return lost.t - (lost.number("silent_ms") - required_ms) / 1000

@@ -1,13 +1,13 @@
 from __future__ import annotations
 
 from chaos.trace.checkers.base import Finding, Verdict
-from chaos.trace.checkers.placements import longest_views
+from chaos.trace.checkers.placements import applied_from_start
 from chaos.trace.checkers.runs import OUT_OF_SERVICE
 from chaos.trace.events import Event, Trace
 from chaos.trace.runs import attempts
 
 
-def runs_in_turn(trace: Trace) -> Finding:
+def concurrency_policy(trace: Trace) -> Finding:
     """Check that a cron job's scheduled times increase, unless its schedule is rewound.
 
     With `Forbid`, a run must not start while an attempt of an earlier run is live.
@@ -15,37 +15,37 @@ def runs_in_turn(trace: Trace) -> Finding:
     """
     verdict = Verdict("concurrency-policy")
     kept = {(each.allocation, each.epoch) for found in attempts(trace).values() for each in found if each.keeps}
-    for life, events in longest_views(trace, "job", "place", "roll", "node"):
+    for incarnation, events in applied_from_start(trace, "job", "place", "roll", "node"):
         lost = _LostNodes(kept)
-        begun: dict[str, Event] = {}
+        last_run: dict[str, Event] = {}
         rewound: set[str] = set()
-        alone: dict[str, bool] = {}
+        forbids_overlap: dict[str, bool] = {}
         live: dict[str, dict[tuple[str, int], Event]] = {}
         for event in events:
             job, do = event.text("job"), event.f.get("do")
             if event.k == "place":
-                mine, attempt = live.setdefault(job, {}), (event.text("allocation"), event.number("attempt"))
+                job_attempts, attempt = live.setdefault(job, {}), (event.text("allocation"), event.number("attempt"))
                 if do == "bind":
-                    mine[attempt] = event
+                    job_attempts[attempt] = event
                 elif do == "release":
-                    mine.pop(attempt, None)
+                    job_attempts.pop(attempt, None)
             elif event.k == "node":
                 lost.take(event)
             elif event.k == "job":
                 if do == "collect":
-                    begun.pop(job, None)
+                    last_run.pop(job, None)
                 elif do == "submit":
-                    alone[job] = event.f.get("overlap") == "Forbid"
+                    forbids_overlap[job] = event.f.get("overlap") == "Forbid"
             elif event.f.get("phase") == "schedule-rewound":
                 rewound.add(job)
             elif event.f.get("phase") == "run":
                 verdict.checked += 1
-                before, seen = begun.get(job), f"at index {event.number('index')} (as applied by {life[0]})"
+                before, seen = last_run.get(job), f"at index {event.number('index')} (as applied by {incarnation[0]})"
                 if before is not None and job not in rewound and before.number("due_ms") >= event.number("due_ms"):
                     verdict.violated(f"{job} ran twice for one scheduled time {seen}", before, event)
-                if alone.get(job) and (others := list(filter(lost.blocks, live.get(job, {}).values()))):
+                if forbids_overlap.get(job) and (others := list(filter(lost.blocks, live.get(job, {}).values()))):
                     verdict.violated(f"{job} started a run {seen} while one was active", event, *others)
-                begun[job] = event
+                last_run[job] = event
                 rewound.discard(job)
     return verdict.finding("no cron job ran")
 
@@ -65,7 +65,7 @@ class _LostNodes:
             self._lost.add(node)
         elif event.f.get("do") == "register":
             self._lost.discard(node)
-        elif any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.many("taints")):
+        elif any(str(taint).startswith(OUT_OF_SERVICE) for taint in event.sequence("taints")):
             self._out_of_service.add(node)
 
     def blocks(self, bind: Event) -> bool:

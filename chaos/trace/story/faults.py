@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Sequence
 
 from chaos.trace.events import Event, Trace
-from chaos.trace.faults import Affliction, afflictions
-from chaos.trace.story.sentence import Told, amount, listed, span, tell
+from chaos.trace.faults import FaultInterval, fault_intervals
+from chaos.trace.story.sentence import TimedSentence, format_bytes, join_names, elapsed, sentence_at
 
 TOGETHER_MS = 1500
 LINKS_SHOWN = 8
 SIMULATOR = "simulator"
-SIMULATED = {
+TEMPLATES = {
     "partition": "{0} and {1} were cut off from each other",
     "bridge": "{0} and {1} were cut off from each other, but not from the nodes between them",
     "ring": "{0} formed a ring in which each could reach only its two neighbours",
@@ -33,51 +33,58 @@ SIMULATED = {
 """Sentence templates by simulator fault. {0} is the target and {1} the other side."""
 
 
-def process_faults(trace: Trace) -> list[Told]:
+def process_faults(trace: Trace) -> list[TimedSentence]:
     """Describe kills and pauses, noting whether the target was the leader."""
-    told: list[Told] = []
-    for each in trace.derive(afflictions):
+    narration: list[TimedSentence] = []
+    for each in trace.derive(fault_intervals):
         fault, target = each.fault, each.fault.text("target")
-        kind, rule = fault.text("kind"), fault.part("by").get("rule")
+        kind, rule = fault.text("kind"), fault.mapping("by").get("rule")
         if kind not in ("kill", "pause"):
             continue
         role = _leader_event(trace, target, fault)
-        who = f"{target}, then leader of term {role.number('term')}," if role is not None else target
+        subject = f"{target}, then leader of term {role.number('term')}," if role is not None else target
         if rule == SIMULATOR:
-            text = _simulated(each, who)
+            text = _describe_simulated(each, subject)
         else:
-            text = f"{who} was {'killed' if kind == 'kill' else 'paused'}{f' with {rule}' if rule else ''}."
-        told.append(tell(fault, text, [fault, role] if role else [fault]))
+            text = f"{subject} was {'killed' if kind == 'kill' else 'paused'}{f' with {rule}' if rule else ''}."
+        narration.append(sentence_at(fault, text, [fault, role] if role else [fault]))
         if each.heal is not None:
             verb = "was restarted" if kind == "kill" else "was resumed"
-            told.append(
-                tell(each.heal, f"{target} {verb} {span(fault, each.heal)} later.", [fault, each.heal], rank=-1)
+            narration.append(
+                sentence_at(
+                    each.heal, f"{target} {verb} {elapsed(fault, each.heal)} later.", [fault, each.heal], rank=-1
+                )
             )
-    return told
+    return narration
 
 
-def simulated_faults(trace: Trace) -> list[Told]:
+def simulated_faults(trace: Trace) -> list[TimedSentence]:
     """Describe the simulator's network, disk and clock faults."""
-    told: list[Told] = []
-    for each in trace.derive(afflictions):
+    narration: list[TimedSentence] = []
+    for each in trace.derive(fault_intervals):
         fault, heal = each.fault, each.heal
-        if fault.part("by").get("rule") != SIMULATOR or fault.text("kind") in ("kill", "pause"):
+        if fault.mapping("by").get("rule") != SIMULATOR or fault.text("kind") in ("kill", "pause"):
             continue
-        who = listed(each.sides[0] if each.sides else each.nodes)
-        told.append(tell(fault, _simulated(each, who), [fault]))
+        subject = join_names(each.sides[0] if each.sides else each.nodes)
+        narration.append(sentence_at(fault, _describe_simulated(each, subject), [fault]))
         if heal is not None:
-            told.append(
-                tell(heal, f"The {each.kind} fault on {who} ended after {span(fault, heal)}.", [fault, heal], rank=-1)
+            narration.append(
+                sentence_at(
+                    heal,
+                    f"The {each.kind} fault on {subject} ended after {elapsed(fault, heal)}.",
+                    [fault, heal],
+                    rank=-1,
+                )
             )
-    return told
+    return narration
 
 
-def _simulated(each: Affliction, who: str) -> str:
-    done = {"kill": "{0} was killed", "pause": "{0} was paused"}.get(each.fault.text("kind"))
-    words = SIMULATED.get(each.kind, done)
-    if words is None:
-        return f"A {each.kind} fault hit {who}."
-    return f"{words.format(who, listed(each.sides[1]) if len(each.sides) > 1 else '')} (fault {each.kind})."
+def _describe_simulated(each: FaultInterval, subject: str) -> str:
+    fallback = {"kill": "{0} was killed", "pause": "{0} was paused"}.get(each.fault.text("kind"))
+    phrase = TEMPLATES.get(each.kind, fallback)
+    if phrase is None:
+        return f"A {each.kind} fault hit {subject}."
+    return f"{phrase.format(subject, join_names(each.sides[1]) if len(each.sides) > 1 else '')} (fault {each.kind})."
 
 
 def _leader_event(trace: Trace, node: str, at: Event) -> Event | None:
@@ -88,54 +95,58 @@ def _leader_event(trace: Trace, node: str, at: Event) -> Event | None:
             break
         if event.n == node:
             led = event if event.f.get("role") == "leader" else None
-    lives = [facts for facts in trace.lives_of(node) if facts.first_hlc <= at.hlc]
-    if led is None or lives[-1].life != (node, led.inc) or (lives[-1].killed_hlc or at.hlc) < at.hlc:
+    incarnations = [info for info in trace.incarnations_of(node) if info.first_hlc <= at.hlc]
+    if (
+        led is None
+        or incarnations[-1].incarnation != (node, led.inc)
+        or (incarnations[-1].killed_hlc or at.hlc) < at.hlc
+    ):
         return None
     return led
 
 
-def link_faults(trace: Trace) -> list[Told]:
+def link_faults(trace: Trace) -> list[TimedSentence]:
     """Describe proxy faults. Toxics that were added together share one sentence."""
-    told: list[Told] = []
+    narration: list[TimedSentence] = []
     heals = {e.text("id"): e for e in trace.kind("heal")}
     bursts: list[list[Event]] = []
     for fault in trace.kind("fault"):
-        if not fault.part("by").get("proxy"):
+        if not fault.mapping("by").get("proxy"):
             continue
         last = bursts[-1][-1] if bursts else None
-        if last is not None and fault.ms - last.ms <= TOGETHER_MS and _alike(last, fault):
+        if last is not None and fault.ms - last.ms <= TOGETHER_MS and _same_toxic(last, fault):
             bursts[-1].append(fault)
         else:
             bursts.append([fault])
     for burst in bursts:
-        told.append(tell(burst[0], _what(burst, trace.voters), burst))
+        narration.append(sentence_at(burst[0], _describe_burst(burst, trace.voters), burst))
         ended = [heals[fault.text("id")] for fault in burst if fault.text("id") in heals]
         if ended:
-            told.append(_end(burst, ended))
-    return told
+            narration.append(_describe_heal(burst, ended))
+    return narration
 
 
-def _alike(one: Event, other: Event) -> bool:
+def _same_toxic(one: Event, other: Event) -> bool:
     return one.text("kind") == other.text("kind") and one.f.get("args") == other.f.get("args")
 
 
-def _what(burst: list[Event], replicas: Sequence[str]) -> str:
+def _describe_burst(burst: list[Event], replicas: Sequence[str]) -> str:
     first, kind = burst[0], burst[0].text("kind")
     links = sorted({fault.text("target") for fault in burst})
-    shown = listed(links) if len(links) <= LINKS_SHOWN else f"{listed(links[:LINKS_SHOWN])} and others"
-    streams = sorted({str(fault.part("by").get("stream")) for fault in burst})
+    shown = join_names(links) if len(links) <= LINKS_SHOWN else f"{join_names(links[:LINKS_SHOWN])} and others"
+    streams = sorted({str(fault.mapping("by").get("stream")) for fault in burst})
     both = "both streams" if len(streams) == 2 or streams == ["both"] else f"the {streams[0]} stream"
-    counted = f"{len(links)} links" if len(links) > 1 else "one link"
+    link_count = f"{len(links)} links" if len(links) > 1 else "one link"
     if kind == "down":
-        return f"The proxy refused connections on {counted}: {shown}."
-    settings = ", ".join(f"{key} {value}" for key, value in first.part("args").items())
-    words = f"toxic {kind} ({settings}) in {both} of {shown}"
+        return f"The proxy refused connections on {link_count}: {shown}."
+    settings = ", ".join(f"{key} {value}" for key, value in first.mapping("args").items())
+    phrase = f"toxic {kind} ({settings}) in {both} of {shown}"
     if kind != "timeout":
-        return f"The proxy degraded {counted}: {words}."
-    return f"The proxy {_parted(links, replicas)}: {words}."
+        return f"The proxy degraded {link_count}: {phrase}."
+    return f"The proxy {_describe_cut(links, replicas)}: {phrase}."
 
 
-def _parted(links: list[str], replicas: Sequence[str]) -> str:
+def _describe_cut(links: list[str], replicas: Sequence[str]) -> str:
     """Describe a cut: ``cut n1 off from n2 and n3`` if one node is on every link, otherwise the number of links.
 
     Replicas have one connection per direction, so a cut between them can be one-way.
@@ -145,7 +156,7 @@ def _parted(links: list[str], replicas: Sequence[str]) -> str:
     everywhere = [node for node, count in on.items() if count == len(pairs)]
     if len(pairs) == 1 or len(everywhere) != 1:
         return f"cut {len(pairs)} links" if len(pairs) > 1 else "cut one link"
-    one, others = everywhere[0], listed(sorted(node for node in on if node != everywhere[0]))
+    one, others = everywhere[0], join_names(sorted(node for node in on if node != everywhere[0]))
     if all(node in replicas for node in on):
         if all(source == one for source, _ in pairs):
             return f"dropped messages from {one} to {others}, but not the reverse"
@@ -154,20 +165,20 @@ def _parted(links: list[str], replicas: Sequence[str]) -> str:
     return f"cut {one} off from {others}"
 
 
-def _end(burst: list[Event], ended: list[Event]) -> Told:
+def _describe_heal(burst: list[Event], ended: list[Event]) -> TimedSentence:
     last = max(ended, key=lambda e: e.hlc)
-    crossed = sum(_count(heal, "bytes_since_fault") for heal in ended)
-    gone = sum(_count(heal, "bytes_discarded") for heal in ended)
+    crossed = sum(_counter(heal, "bytes_since_fault") for heal in ended)
+    discarded = sum(_counter(heal, "bytes_discarded") for heal in ended)
     links = len({heal.text("target") for heal in ended})
-    text = f"{span(burst[0], last)} later {links} {'link was' if links == 1 else 'links were'} healed"
+    text = f"{elapsed(burst[0], last)} later {links} {'link was' if links == 1 else 'links were'} healed"
     if len(ended) < len(burst):
         text += f" ({len(ended)} of the {len(burst)} toxics; the heal of the others is not in the trace)"
     if burst[0].text("kind") == "timeout":
-        text += f"; meanwhile {amount(crossed) if crossed else 'no bytes'} had crossed"
-        text += f" and {amount(gone)} had been discarded"
-    return tell(last, text + ".", [*ended, *burst])
+        text += f"; meanwhile {format_bytes(crossed) if crossed else 'no bytes'} had crossed"
+        text += f" and {format_bytes(discarded)} had been discarded"
+    return sentence_at(last, text + ".", [*ended, *burst])
 
 
-def _count(event: Event, name: str) -> int:
-    value = event.part("counters").get(name)
+def _counter(event: Event, name: str) -> int:
+    value = event.mapping("counters").get(name)
     return value if isinstance(value, int) else 0

@@ -19,7 +19,7 @@ class Sentence(Struct, frozen=True):
     refs: tuple[str, ...]
 
 
-class Told(Struct, frozen=True):
+class TimedSentence(Struct, frozen=True):
     """A sentence with its sort key: the hybrid clock, then `rank` to break ties."""
 
     hlc: int
@@ -27,23 +27,23 @@ class Told(Struct, frozen=True):
     sentence: Sentence
 
 
-def tell(at: Event, text: str, events: Iterable[Event], *, rank: int = 0) -> Told:
+def sentence_at(at: Event, text: str, events: Iterable[Event], *, rank: int = 0) -> TimedSentence:
     """Build a sentence that is placed at the time of event `at` and cites `events`."""
     refs: dict[str, None] = {}
     for event in events:
         if len(refs) < REFS_MAX:
             refs.setdefault(event.ref)
-    return Told(at.hlc, rank, Sentence(text, tuple(refs)))
+    return TimedSentence(at.hlc, rank, Sentence(text, tuple(refs)))
 
 
-def listed(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """Join names: ``a``, ``a and b``, ``a, b and c``."""
     if len(names) <= 1:
         return "".join(names)
     return f"{', '.join(names[:-1])} and {names[-1]}"
 
 
-def span(start: Event, end: Event) -> str:
+def elapsed(start: Event, end: Event) -> str:
     """Format the time between two events: ``340 ms`` or ``2.3 s``."""
     ms = max(0, end.ms - start.ms)
     return f"{ms} ms" if ms < 1000 else f"{ms / 1000:.1f} s"
@@ -57,7 +57,7 @@ def wall_time(event: Event) -> str:
         return ""
 
 
-def counted(number: int, one: str, many: str = "") -> str:
+def pluralise(number: int, one: str, many: str = "") -> str:
     """Format a count: ``1 write``, ``3 writes``, ``no writes``."""
     plural = many or one + "s"
     if number == 0:
@@ -65,6 +65,6 @@ def counted(number: int, one: str, many: str = "") -> str:
     return f"{number} {one if number == 1 else plural}"
 
 
-def amount(size_bytes: int) -> str:
+def format_bytes(size_bytes: int) -> str:
     """Format a size: exact below 10 kB, otherwise rounded."""
     return f"{size_bytes} bytes" if size_bytes < 10_000 else f"{size_bytes / 1000:.0f} kB"

@@ -7,26 +7,26 @@ from collections import Counter
 
 from chaos.trace.checkers.acknowledged import WRITES, acknowledged_index
 from chaos.trace.events import Event, Trace
-from chaos.trace.story.sentence import Told, counted, listed, span, tell
+from chaos.trace.story.sentence import TimedSentence, pluralise, join_names, elapsed, sentence_at
 
 GAP_MS = 100
 """Write outages shorter than this are not reported."""
-ENDED = {"lease": "its node's lease expired", "timeout": "it exceeded its deadline"}
+EXIT_REASONS = {"lease": "its node's lease expired", "timeout": "it exceeded its deadline"}
 """Descriptions of the exit reasons that are not self-explanatory."""
 AFTER_FAULT_MS = 30_000
 """An outage that ends more than this long after a fault is not attributed to it."""
 
 
-def answers(trace: Trace) -> list[Told]:
+def write_outcomes(trace: Trace) -> list[TimedSentence]:
     """Summarise the outcomes of all writes."""
     outcome: dict[str, Event] = {}
-    asked: dict[str, Event] = {}
+    sent: dict[str, Event] = {}
     was_unknown: set[str] = set()
     for event in trace.kind("op"):
         id, phase = event.text("id"), event.f.get("ph")
         if event.f.get("op") not in WRITES:
             continue
-        asked.setdefault(id, event)
+        sent.setdefault(id, event)
         if phase == "info":
             was_unknown.add(id)
         known = outcome.get(id)
@@ -34,130 +34,130 @@ def answers(trace: Trace) -> list[Told]:
             outcome[id] = event
         elif phase in ("fail", "info"):
             outcome.setdefault(id, event)
-    if not asked:
+    if not sent:
         return []
     kinds = Counter(str(event.f.get("ph")) for event in outcome.values())
     codes = Counter(e.text("code") or "no code" for e in outcome.values() if e.f.get("ph") == "fail")
-    refusals = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
+    rejections = f" ({', '.join(f'{code} {count}' for code, count in sorted(codes.items()))})" if codes else ""
     text = (
-        f"{counted(len(asked), 'write')} {'was' if len(asked) == 1 else 'were'} sent: {kinds['ok']} acknowledged, "
-        f"{kinds['fail']} rejected{refusals}, {kinds['info']} with an unknown outcome"
+        f"{pluralise(len(sent), 'write')} {'was' if len(sent) == 1 else 'were'} sent: {kinds['ok']} acknowledged, "
+        f"{kinds['fail']} rejected{rejections}, {kinds['info']} with an unknown outcome"
     )
     resolved = [id for id in was_unknown if outcome.get(id) is not None and outcome[id].f.get("ph") == "ok"]
     if resolved:
         text += f"; {len(resolved)} of the acknowledged writes first had an unknown outcome"
-    last = max(outcome.values() or asked.values(), key=lambda e: e.hlc)
+    last = max(outcome.values() or sent.values(), key=lambda e: e.hlc)
     shown = [event for event in outcome.values() if event.f.get("ph") != "ok"][:10]
     oks = [event for event in outcome.values() if event.f.get("ph") == "ok"]
-    return [tell(trace.events[-1], text + ".", [*oks[:1], *oks[-1:], *shown, last], rank=1)]
+    return [sentence_at(trace.events[-1], text + ".", [*oks[:1], *oks[-1:], *shown, last], rank=1)]
 
 
-def pauses(trace: Trace) -> list[Told]:
+def write_outages(trace: Trace) -> list[TimedSentence]:
     """Describe the longest period after each fault in which writes were sent but none was acknowledged."""
     writes = [e for e in trace.kind("op") if e.f.get("op") in WRITES]
     oks = [e for e in writes if e.f.get("ph") == "ok" and acknowledged_index(e) > 0]
-    asked = [e for e in writes if e.f.get("ph") == "invoke"]
-    told: list[Told] = []
+    sent = [e for e in writes if e.f.get("ph") == "invoke"]
+    narration: list[TimedSentence] = []
     reported: set[str] = set()
     for fault in trace.kind("fault"):
-        gap = _longest_gap(fault, oks, asked)
+        gap = _longest_gap(fault, oks, sent)
         if gap is None or gap[1].ms - gap[0].ms < GAP_MS or gap[1].ref in reported:
             continue
         begin, end, before, count = gap
         reported.add(end.ref)
-        text = f"For {span(begin, end)} no write was acknowledged, despite {counted(count, 'request')}"
+        text = f"For {elapsed(begin, end)} no write was acknowledged, despite {pluralise(count, 'request')}"
         if before is not None:
             text += f"; the previous write was {before.text('id')} at index {acknowledged_index(before)}"
         text += f", the next {end.text('id')} at index {acknowledged_index(end)}."
-        told.append(tell(end, text, [begin, *([before] if before is not None else []), end]))
-    return told
+        narration.append(sentence_at(end, text, [begin, *([before] if before is not None else []), end]))
+    return narration
 
 
-def _longest_gap(fault: Event, oks: list[Event], asked: list[Event]) -> tuple[Event, Event, Event | None, int] | None:
+def _longest_gap(fault: Event, oks: list[Event], sent: list[Event]) -> tuple[Event, Event, Event | None, int] | None:
     """Return the longest outage as (first unserved request, next ack, previous ack, number of requests)."""
     first = bisect_right(oks, fault.hlc, key=lambda e: e.hlc)
     until = bisect_right(oks, fault.hlc + (AFTER_FAULT_MS << 16), key=lambda e: e.hlc)
     best: tuple[Event, Event, Event | None, int] | None = None
     for position in range(first, until):
         before = oks[position - 1] if position else None
-        low = bisect_right(asked, before.hlc if before is not None else fault.hlc, key=lambda e: e.hlc)
-        high = bisect_left(asked, oks[position].hlc, key=lambda e: e.hlc)
+        low = bisect_right(sent, before.hlc if before is not None else fault.hlc, key=lambda e: e.hlc)
+        high = bisect_left(sent, oks[position].hlc, key=lambda e: e.hlc)
         if low >= high:
             continue
-        begin = asked[low]
+        begin = sent[low]
         if best is None or oks[position].ms - begin.ms > best[1].ms - best[0].ms:
             best = (begin, oks[position], before, high - low)
     return best
 
 
-def cut_off_answers(trace: Trace) -> list[Told]:
+def writes_while_partitioned(trace: Trace) -> list[TimedSentence]:
     """Describe the writes sent to a replica while a scenario had it partitioned."""
     heals = {e.text("id"): e for e in trace.kind("heal")}
-    told: list[Told] = []
+    narration: list[TimedSentence] = []
     for fault in trace.kind("fault"):
         heal = heals.get(fault.text("id"))
         if fault.f.get("kind") not in ("partition", "isolate") or heal is None:
             continue
         start, end = _cut_span(trace, fault, heal)
         for node in fault.text("target").split(","):
-            when = "some of its links were cut" if fault.part("args").get("bridge") else "it was cut off"
+            when = "some of its links were cut" if fault.mapping("args").get("bridge") else "it was cut off"
             sentence = _while_cut_off(trace, node, start, end, when)
             if sentence is not None:
-                told.append(sentence)
-    return told
+                narration.append(sentence)
+    return narration
 
 
 def _cut_span(trace: Trace, fault: Event, heal: Event) -> tuple[Event, Event]:
     """Return the events between which the cut was complete: the last toxic added and the first one removed."""
     prefix = fault.text("id").partition(":")[0] + "_"
-    toxics = [e for e in trace.kind("fault", "heal") if str(e.part("by").get("toxic") or "").startswith(prefix)]
+    toxics = [e for e in trace.kind("fault", "heal") if str(e.mapping("by").get("toxic") or "").startswith(prefix)]
     begun = [e for e in toxics if e.k == "fault"]
     ended = [e for e in toxics if e.k == "heal"]
     return (begun[-1] if begun else fault), (ended[0] if ended else heal)
 
 
-def _while_cut_off(trace: Trace, node: str, start: Event, end: Event, when: str) -> Told | None:
+def _while_cut_off(trace: Trace, node: str, start: Event, end: Event, when: str) -> TimedSentence | None:
     clients = (f"client-{node}", f"api-{node}")
     during = [
         e
         for e in trace.kind("op")
         if e.f.get("client") in clients and start.hlc < e.hlc < end.hlc and e.f.get("op") in WRITES
     ]
-    asked = {e.text("id"): e for e in during if e.f.get("ph") == "invoke"}
-    if not asked:
+    sent = {e.text("id"): e for e in during if e.f.get("ph") == "invoke"}
+    if not sent:
         return None
-    fine = {e.text("id"): e for e in during if e.f.get("ph") == "ok" and e.text("id") in asked}
+    acked = {e.text("id"): e for e in during if e.f.get("ph") == "ok" and e.text("id") in sent}
     text = (
-        f"While {when}, {node} received {counted(len(asked), 'write')} and "
-        f"acknowledged {len(fine) or 'none'} of them before the heal."
+        f"While {when}, {node} received {pluralise(len(sent), 'write')} and "
+        f"acknowledged {len(acked) or 'none'} of them before the heal."
     )
-    return tell(end, text, [start, end, *fine.values(), *asked.values()], rank=-1)
+    return sentence_at(end, text, [start, end, *acked.values(), *sent.values()], rank=-1)
 
 
-def moves(trace: Trace) -> list[Told]:
+def moves(trace: Trace) -> list[TimedSentence]:
     """Describe the allocations that were moved to defragment GPUs."""
-    told: dict[int, Told] = {}
+    narration: dict[int, TimedSentence] = {}
     for event in trace.kind("preempt"):
         if "moved_to" in event.f:
             text = (
-                f"{', '.join(map(str, event.many('victims')))} was moved from {event.text('node')} to "
+                f"{', '.join(map(str, event.sequence('victims')))} was moved from {event.text('node')} to "
                 f"{event.text('moved_to')}: the GPU request of {event.text('allocation')} did not fit on any node."
             )
-            told.setdefault(event.number("index"), tell(event, text, [event]))
-    return list(told.values())
+            narration.setdefault(event.number("index"), sentence_at(event, text, [event]))
+    return list(narration.values())
 
 
-def placements(trace: Trace) -> list[Told]:
+def placements(trace: Trace) -> list[TimedSentence]:
     """Describe the placements of each job, and the rejected placements by reason."""
-    told: list[Told] = []
+    narration: list[TimedSentence] = []
     bound: dict[str, dict[tuple[int, str], Event]] = {}
-    refused: dict[str, dict[tuple[int, str], Event]] = {}
+    rejected: dict[str, dict[tuple[int, str], Event]] = {}
     for event in trace.kind("place"):
         key = (event.number("index"), f"{event.text('allocation')}@{event.number('attempt')}")
         if event.f.get("do") == "bind":
             bound.setdefault(event.text("job"), {}).setdefault(key, event)
         elif event.f.get("do") == "refuse":
-            refused.setdefault(event.text("why"), {}).setdefault(key, event)
+            rejected.setdefault(event.text("why"), {}).setdefault(key, event)
     for job, found in bound.items():
         events = sorted(found.values(), key=lambda e: (e.number("index"), e.hlc))
         first, last = events[0], events[-1]
@@ -168,82 +168,80 @@ def placements(trace: Trace) -> list[Told]:
                 f" by {first.text('by')} ({first.text('why')})." if first.text("why") else f" by {first.text('by')}."
             )
         else:
-            spread = listed([f"{node} ({count})" for node, count in sorted(where.items())])
+            spread = join_names([f"{node} ({count})" for node, count in sorted(where.items())])
             again = sum(1 for e in events if e.number("attempt") > 1)
             low, high = first.number("index"), last.number("index")
             when = f"at index {low}" if low == high else f"between index {low} and {high}"
-            restarted = f"; {counted(again, 'restart')} among them" if again else ""
+            restarted = f"; {pluralise(again, 'restart')} among them" if again else ""
             text = f"{len(events)} attempts of {job} were placed {when}: {spread}{restarted}."
-        told.append(tell(first, text, events))
-    for why, found in refused.items():
+        narration.append(sentence_at(first, text, events))
+    for why, found in rejected.items():
         events = list(found.values())
-        text = (
-            f"{counted(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} rejected when applied: {why}."
-        )
-        told.append(tell(events[0], text, events))
-    return told
+        text = f"{pluralise(len(events), 'placement')} {'was' if len(events) == 1 else 'were'} rejected when applied: {why}."
+        narration.append(sentence_at(events[0], text, events))
+    return narration
 
 
-def workloads(trace: Trace) -> list[Told]:
+def workloads(trace: Trace) -> list[TimedSentence]:
     """Describe OOM kills, adoptions and exits."""
-    told: list[Told] = []
+    narration: list[TimedSentence] = []
     starts: dict[tuple[str, int], Event] = {}
     for event in trace.kind("run"):
         if event.f.get("do") == "start":
             starts.setdefault((event.text("allocation"), event.number("epoch")), event)
-    told += _ooms(trace, starts)
+    narration += _ooms(trace, starts)
     for event in trace.kind("run"):
         if event.f.get("do") != "adopt":
             continue
         start = starts.get((event.text("allocation"), event.number("epoch")))
-        since = f", running for {span(start, event)} by then" if start is not None else ""
+        since = f", running for {elapsed(start, event)} by then" if start is not None else ""
         text = f"The agent of {event.n} adopted {event.text('allocation')} (pid {event.f.get('pid')}){since}."
-        told.append(tell(event, text, [start, event] if start is not None else [event]))
-    return told + _exits(trace)
+        narration.append(sentence_at(event, text, [start, event] if start is not None else [event]))
+    return narration + _exits(trace)
 
 
 def _is_oom(event: Event) -> bool:
-    return event.f.get("do") == "oom" or event.part("exit").get("reason") == "oom"
+    return event.f.get("do") == "oom" or event.mapping("exit").get("reason") == "oom"
 
 
-def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[Told]:
+def _ooms(trace: Trace, starts: dict[tuple[str, int], Event]) -> list[TimedSentence]:
     """Describe the OOM kills of each allocation, and whether it was restarted."""
     kills: dict[str, dict[int, Event]] = {}
     for event in trace.kind("run"):
         if _is_oom(event):
             kills.setdefault(event.text("allocation"), {}).setdefault(event.number("epoch"), event)
-    told: list[Told] = []
+    narration: list[TimedSentence] = []
     for allocation, found in kills.items():
         events = list(found.values())
         first = events[0]
         times = f" {len(events)} times" if len(events) > 1 else ""
-        where = listed(sorted({event.n for event in events}))
+        where = join_names(sorted({event.n for event in events}))
         text = f"{allocation} was killed{times} on {where} for exceeding its memory limit"
         again = [e for (name, _), e in starts.items() if name == allocation and e.hlc > first.hlc]
         if again:
-            text += f"; attempt {again[0].number('attempt')} started {span(first, again[0])} after the first kill"
-        told.append(tell(first, text + ".", [*events, *again[:1]]))
-    return told
+            text += f"; attempt {again[0].number('attempt')} started {elapsed(first, again[0])} after the first kill"
+        narration.append(sentence_at(first, text + ".", [*events, *again[:1]]))
+    return narration
 
 
-def _exits(trace: Trace) -> list[Told]:
+def _exits(trace: Trace) -> list[TimedSentence]:
     """Describe exits, with one sentence per job and reason."""
     ends: dict[tuple[str, str], dict[tuple[str, int], Event]] = {}
     for event in trace.kind("run"):
         if event.f.get("do") != "exit" or _is_oom(event):
             continue
-        result = event.part("exit")
+        result = event.mapping("exit")
         reason = str(result.get("reason") or "unknown")
-        reason = ENDED.get(reason, reason)
+        reason = EXIT_REASONS.get(reason, reason)
         if reason == "exited" and isinstance(result.get("code"), int):
             reason = f"exited with code {result['code']}"
         if result.get("status_known") is False:
             reason += ", exit status unknown"
         job = event.text("allocation").rpartition(".")[0]
         ends.setdefault((job, reason), {}).setdefault((event.text("allocation"), event.number("epoch")), event)
-    told = []
+    narration = []
     for (job, reason), found in ends.items():
         events = list(found.values())
-        text = f"{counted(len(events), 'attempt')} of {job} ended: {reason}."
-        told.append(tell(events[-1], text, events))
-    return told
+        text = f"{pluralise(len(events), 'attempt')} of {job} ended: {reason}."
+        narration.append(sentence_at(events[-1], text, events))
+    return narration
